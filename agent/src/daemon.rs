@@ -18,7 +18,7 @@ use crate::{Agent, Seams};
 use landfall_api::events::Happening;
 use landfall_api::server::{LocalSocket, serve};
 use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
-use landfall_vm::config::{Faults, NodeConfig};
+use landfall_vm::config::{Faults, NodeConfig, VmServiceKind};
 use landfall_vm::directory::service_socket;
 use landfall_vm::service::VmService;
 
@@ -102,9 +102,14 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
         .map_err(|refusal| vec![refusal])
 }
 
-/// Checks a node's file; every fault of it.
+/// Checks a node's file, and whether this host has what its VM service needs; every fault of either.
 pub fn check(file: &Path) -> Result<(), Vec<Refusal>> {
-    load(file).map(drop)
+    let Some(VmServiceKind::Libvirt(config)) = load(file)?.vm_service.map(|service| service.kind) else {
+        return Ok(());
+    };
+    let missing = runtime()?.block_on(landfall_vm::libvirt::missing(&config));
+    let faults: Vec<Refusal> = missing.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
+    if faults.is_empty() { Ok(()) } else { Err(faults) }
 }
 
 fn load(file: &Path) -> Result<NodeConfig, Vec<Refusal>> {

@@ -109,6 +109,8 @@ codes! {
 
     /// Somebody else works on the VM just now.
     VmBusy = "vm_busy",
+    /// Large disks of the VM would be read whole for each point.
+    UntrackedDisk = "untracked_disk",
     /// The VM service cannot do that.
     NotSupported = "not_supported",
     /// The VM's images have not been looked at yet: a matter of a moment.

@@ -25,7 +25,7 @@ impl Level {
     pub const FIRST: Self = Self(1);
 
     /// What this version speaks. Raise it with the first new form after a release.
-    pub const OWN: Self = Self(2);
+    pub const OWN: Self = Self(3);
 
     /// Every level that this version speaks, the highest first.
     pub fn all() -> impl Iterator<Item = Self> {
@@ -75,6 +75,16 @@ pub(crate) fn at<R>(level: Level, leaves_out: bool, work: impl FnOnce() -> R) ->
 fn need(level: Level) {
     let passage = PASSAGE.get();
     PASSAGE.set(Passage { needed: passage.needed.max(level), ..passage });
+}
+
+/// Whether a value of `level` is written as it is. If not, the reader is older and gets what comes nearest to it.
+pub(crate) fn admits(level: Level) -> bool {
+    let passage = PASSAGE.get();
+    let admitted = passage.level >= level || !passage.leaves_out;
+    if admitted {
+        need(level);
+    }
+    admitted
 }
 
 /// A field that a type has since level `N`. Where it is absent it has its default.

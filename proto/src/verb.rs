@@ -180,7 +180,7 @@ impl Verb {
             ControlRequest::Members(_) => Self::Members,
             ControlRequest::Figures(_) => Self::Figures,
             ControlRequest::AwaitSettings(_) => Self::AwaitSettings,
-            ControlRequest::Vms | ControlRequest::VmsAfter(..) => Self::Vms,
+            ControlRequest::Vms | ControlRequest::VmsAfter(..) | ControlRequest::Notes(..) => Self::Vms,
             ControlRequest::Confirm => Self::Confirm,
             ControlRequest::Export { .. } => Self::Export,
             ControlRequest::Resumed(_) => Self::Resumed,
@@ -208,7 +208,7 @@ impl Verb {
             ControlRequest::RotateCa { .. } => Self::RotateCa,
             ControlRequest::KeepCa { .. } => Self::KeepCa,
             ControlRequest::AskCa(_) => Self::AskCa,
-            ControlRequest::Files(..) => Self::Files,
+            ControlRequest::Files(..) | ControlRequest::Index(..) => Self::Files,
             ControlRequest::Stored(..) => Self::Stored,
         }
     }

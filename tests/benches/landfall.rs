@@ -14,6 +14,18 @@
 mod floor;
 mod product;
 
+// The hosts and the guest of the tests.
+#[allow(dead_code, clippy::unwrap_used, reason = "the tests use more of it")]
+#[path = "../libvirt"]
+mod hosts {
+    pub mod guest;
+    pub mod job;
+    pub mod machine;
+    pub mod site;
+    pub mod stage;
+}
+use hosts::{guest, job, machine, site, stage};
+
 use landfall_kit::table::Table;
 
 fn main() {

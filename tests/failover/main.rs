@@ -10,6 +10,7 @@ mod aftermath;
 mod cycle;
 mod damaged;
 mod difference;
+mod formats;
 mod gone;
 mod network;
 mod one_uuid;

@@ -7,7 +7,7 @@ use landfall_kit::process::eventually;
 use crate::guest::System;
 use crate::site;
 use crate::stage::{
-    DISK_BYTES, HOME, LONG, MAC, MAIL, R_CAP, clusters, console_says, exported, goes_on, is, mail, number_after,
+    DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, clusters, console_says, exported, goes_on, is, mail, number_after,
     replicated, sent,
 };
 
@@ -53,8 +53,7 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     p1.start();
     p1.wait_ready();
     r1.cli(["failover", "complete", MAIL]);
-    p1.cli(["settings", "set", "replication_enabled=true"]);
-    p1.cli(["authorization", "add", R_CAP, "--storage", "default"]);
+    allow_return(&p);
     eventually(LONG, "the reversal to be taken", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));
     is(r1, "primary");
     goes_on(p1);

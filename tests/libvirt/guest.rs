@@ -5,7 +5,7 @@ pub mod records;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
@@ -16,22 +16,10 @@ use crate::machine::{Disk, Machine, path, xml};
 use crate::site::{Host, outcome};
 
 /// What `./test` has unpacked.
-const PACKAGES: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/packages");
+pub const PACKAGES: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/packages");
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest");
-/// What the guest has drivers for, beside what its kernel has built in: disks, network, console, power button, seeds.
-const MODULES: [&str; 11] = [
-    "virtio_pci",
-    "virtio_blk",
-    "virtio_net",
-    "virtio_console",
-    "button",
-    "evdev",
-    "vfat",
-    "nls_cp437",
-    "nls_ascii",
-    "nls_utf8",
-    "nls_iso8859_1",
-];
+/// What it shares with the guest of `landfall demo --libvirt`.
+const DEMO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt");
 /// How long a guest may take to start without KVM on a busy machine.
 pub const BOOT_MAX: Duration = Duration::from_secs(120);
 
@@ -55,7 +43,8 @@ impl System {
         let initrd = Path::new(PACKAGES).with_file_name("initrd");
         let changed =
             |path: PathBuf| fs::metadata(path).and_then(|found| found.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
-        let sources = ["init", "writer.rs", "records.rs"].map(|name| Path::new(SOURCES).join(name));
+        let sources = [(DEMO, "init"), (DEMO, "initrd.sh"), (SOURCES, "writer.rs"), (SOURCES, "records.rs")]
+            .map(|(folder, name)| Path::new(folder).join(name));
         if sources.into_iter().chain([complete]).map(changed).max() >= Some(changed(initrd.clone())) {
             make(&initrd);
         }
@@ -64,7 +53,8 @@ impl System {
 
     /// Whether the guest runs QEMU's agent.
     pub fn has_agent(&self) -> bool {
-        !agent().is_empty()
+        let libraries = outcome(Command::new("ldd").arg(format!("{PACKAGES}/usr/sbin/qemu-ga")));
+        libraries.is_ok_and(|libraries| !libraries.contains("not found"))
     }
 
     /// Whether `address` answers a ping from `host`.
@@ -88,71 +78,16 @@ fn found(below: &str, prefix: &str) -> BTreeMap<String, PathBuf> {
 fn make(initrd: &Path) {
     let work = tempfile::tempdir_in(initrd.parent().expect("a folder")).expect("the target folder can be written");
     let root = work.path().join("root");
-    for folder in ["bin", "modules"] {
-        fs::create_dir_all(root.join(folder)).expect("the target folder can be written");
-    }
+    fs::create_dir_all(root.join("bin")).expect("the target folder can be written");
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let mut compile = Command::new(rustc);
     compile.args(["--edition=2024", "-O", "-Ctarget-feature=+crt-static", "-Cstrip=symbols", "-o"]);
     compile.arg(root.join("bin/writer")).arg(format!("{SOURCES}/writer.rs"));
     outcome(&mut compile).expect("the guest's program compiles");
-    let busybox = found("bin", "busybox").into_values().next().expect("busybox");
-    fs::copy(&busybox, root.join("bin/busybox")).expect("busybox");
-    fs::copy(Path::new(SOURCES).join("init"), root.join("init")).expect("the guest's first process");
-    fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755)).expect("a file of this test");
-
-    let stem = |name: &str| name.split_once(".ko").map(|(stem, _)| stem.replace('-', "_"));
-    let modules = found("lib/modules", "").into_iter().filter_map(|(name, path)| Some((stem(&name)?, path)));
-    let modules: BTreeMap<String, PathBuf> = modules.collect();
-    let mut order = Vec::new();
-    MODULES.into_iter().for_each(|name| take_module(name, &modules, &root, &mut order));
-    fs::write(root.join("modules/order"), order.concat()).expect("the target folder can be written");
-    for (from, to) in agent() {
-        let to = root.join(to.strip_prefix("/").expect("a whole path"));
-        fs::create_dir_all(to.parent().expect("a folder")).expect("the target folder can be written");
-        fs::copy(from, to).expect("the target folder can be written");
-    }
-
-    let pack = "cd \"$1\" && find . | \"$2\" cpio -o -H newc >../initrd";
-    outcome(Command::new("/bin/sh").args(["-c", pack, "pack"]).arg(&root).arg(busybox)).expect("cpio");
+    fs::copy(Path::new(DEMO).join("init"), root.join("init")).expect("the guest's first process");
+    outcome(Command::new("/bin/sh").args([&format!("{DEMO}/initrd.sh"), PACKAGES]).arg(work.path()))
+        .expect("initrd.sh");
     fs::rename(work.path().join("initrd"), initrd).expect("the target folder can be written");
-}
-
-/// Takes a module along, after those that it needs; one that is not there is built into the kernel.
-fn take_module(name: &str, all: &BTreeMap<String, PathBuf>, root: &Path, order: &mut Vec<String>) {
-    let line = format!("{name}.ko\n");
-    let Some(path) = all.get(name).filter(|_| !order.contains(&line)) else { return };
-    let unpack = match path.extension().and_then(|kind| kind.to_str()) {
-        Some("xz") => "xz",
-        Some("zst") => "zstd",
-        Some("gz") => "gzip",
-        _ => "cat",
-    };
-    let mut command = Command::new(unpack);
-    if unpack != "cat" {
-        command.arg("-dc");
-    }
-    let module = command.arg(path).output().expect("a program that unpacks the kernel's modules").stdout;
-    let key = b"\0depends=";
-    let at = module.windows(key.len()).position(|bytes| bytes == key).expect("a module says what it needs") + key.len();
-    let needs = module[at..].split(|&byte| byte == 0).next().unwrap_or_default();
-    for need in String::from_utf8_lossy(needs).split(',') {
-        take_module(&need.replace('-', "_"), all, root, order);
-    }
-    fs::write(root.join("modules").join(line.trim()), module).expect("the target folder can be written");
-    order.push(line);
-}
-
-/// QEMU's guest agent and the libraries of this machine that it needs, each with its place in the guest; nothing where one
-/// is missing: then the guest has no agent.
-fn agent() -> Vec<(PathBuf, PathBuf)> {
-    let Some(agent) = found("sbin", "qemu-ga").remove("qemu-ga") else { return Vec::new() };
-    let libraries = outcome(Command::new("ldd").arg(&agent)).unwrap_or_default();
-    if libraries.is_empty() || libraries.contains("not found") {
-        return Vec::new();
-    }
-    let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from);
-    libraries.map(|path| (path.clone(), path)).chain([(agent, "/usr/sbin/qemu-ga".into())]).collect()
 }
 
 impl Machine<'_> {
@@ -182,7 +117,8 @@ impl Machine<'_> {
         })
     }
 
-    fn console(&self) -> PathBuf {
+    /// The file with what its guest has said.
+    pub fn console(&self) -> PathBuf {
         self.folder.join("console")
     }
 }

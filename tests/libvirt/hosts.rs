@@ -51,7 +51,7 @@ fn nothing_stays_of_a_test_that_is_killed() {
 }
 
 /// The processes that see a mount from below `folder`, or were given a path there.
-fn processes_of(folder: &str) -> Vec<String> {
+pub fn processes_of(folder: &str) -> Vec<String> {
     let all = fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.path());
     let here = std::process::id().to_string();
     let numbers = all.filter(|path| {

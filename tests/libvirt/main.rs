@@ -6,6 +6,8 @@
 //! makes that a failure).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod application;
+mod demo;
 mod events;
 mod failing_over;
 mod guest;
@@ -13,14 +15,19 @@ mod hosts;
 mod images;
 mod instants;
 mod job;
+mod kills;
+mod life;
 mod machine;
 mod marks;
 mod migrating;
 mod operators;
+mod oracle;
 mod replicas;
 mod replicating;
 mod site;
 mod stage;
+mod trap;
+mod volumes;
 mod writing;
 
 use std::process::{Command, Stdio};

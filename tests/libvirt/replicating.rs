@@ -2,7 +2,7 @@
 
 use crate::guest::System;
 use crate::site;
-use crate::stage::{DISK_BYTES, MAIL, clusters, exported, goes_on, mail, replicated, sent, sent_by};
+use crate::stage::{DISK_BYTES, MAIL, clusters, exported, goes_on, mail, migrate, replicated, sent, sent_by, shows};
 
 /// What may be sent where only changes are: the guest rewrites 4 MiB of each disk again and again.
 const CHANGES_MAX: u64 = DISK_BYTES / 2;
@@ -24,8 +24,7 @@ fn a_running_guest_is_replicated_through_a_migration_and_a_crash() {
 
     // Within the cluster: the delta goes on at the other host.
     let before = sent(p.first());
-    let there = format!("qemu+unix:///system?socket={}", second.folder().join("run/libvirt/libvirt-sock").display());
-    first.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", MAIL, &there]);
+    migrate(first, second);
     sent_by(p.first(), "p2");
     goes_on(r.first());
     let now = exported(&r, "migrated");
@@ -33,6 +32,8 @@ fn a_running_guest_is_replicated_through_a_migration_and_a_crash() {
     last = now;
     let moved = sent(p.first()) - before;
     assert!(moved < CHANGES_MAX, "{moved} bytes were sent after a migration");
+    let shown = p.first().cli(["vm", "show", MAIL]);
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
 
     // What was written since the last mark is lost with QEMU: the disks are compared, and not sent again.
     let before = sent(p.first());
@@ -43,4 +44,13 @@ fn a_running_guest_is_replicated_through_a_migration_and_a_crash() {
     assert!(exported(&r, "crashed") >= last);
     let compared = sent(p.first()) - before;
     assert!(compared < CHANGES_MAX, "{compared} bytes were sent after a crash");
+    shows(p.first(), "the reason for reading all", |shown| shown["reading"]["read_whole"]["code"] == "tracking_lost");
+
+    // And back, to a node that has an index of an older point.
+    migrate(second, first);
+    sent_by(p.first(), "p1");
+    goes_on(r.first());
+    assert!(exported(&r, "back") > last);
+    let shown = p.first().cli(["vm", "show", MAIL]);
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
 }

@@ -14,12 +14,10 @@ use std::time::Duration;
 
 use landfall_kit::process::eventually;
 
-const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/site.sh");
-const HOST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/host.sh");
+const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt/site.sh");
+const HOST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt/host.sh");
 /// How long a daemon may take until it answers: the first one asks QEMU what it can do.
 const START_MAX: Duration = Duration::from_secs(90);
-/// The folders that a host has for what libvirt keeps.
-const FOLDERS: [&str; 5] = ["run", "etc", "lib", "cache", "log"];
 
 /// Whose QEMU processes are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,17 +104,14 @@ impl Drop for Site {
 impl Host {
     fn start(site: &Path, name: &str, number: u8, lan: u32, users: Users) -> Self {
         let folder = site.join(name);
-        for part in FOLDERS {
-            fs::create_dir_all(folder.join(part)).expect("a folder of this test");
-        }
-        write(&folder.join("etc/libvirtd.conf"), &daemon_settings(number));
-        write(&folder.join("etc/qemu.conf"), &qemu_settings(number, users));
+        fs::create_dir_all(&folder).expect("a folder of this test");
         // What QEMU can do is kept over runs; it is not the same for each user.
         let capabilities = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("libvirt/capabilities-{users:?}"));
-        fs::create_dir_all(&capabilities).expect("the target folder can be written");
+
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--net", "/bin/sh", HOST]).arg(site);
         command.args([name, &number.to_string(), &lan.to_string()]).arg(capabilities);
+        command.arg(if users == Users::Root { "root" } else { "+65534" });
         let log = log(&folder.join("host.log"));
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
         let holder = command.process_group(0).spawn().expect("unshare");
@@ -254,29 +249,6 @@ pub fn outcome(command: &mut Command) -> Result<String, String> {
     if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&[done.stdout, done.stderr].concat())) }
 }
 
-fn write(path: &Path, text: &str) {
-    fs::write(path, text).expect("a folder of this test");
-}
-
 fn log(path: &Path) -> File {
     OpenOptions::new().create(true).append(true).open(path).expect("a folder of this test")
-}
-
-/// Every host has a UUID of its own: libvirt migrates no VM to a host with the same one.
-fn daemon_settings(number: u8) -> String {
-    format!("host_uuid=\"00000000-0000-4000-8000-{number:012}\"\nauth_unix_rw=\"none\"\n")
-}
-
-fn qemu_settings(number: u8, users: Users) -> String {
-    let owner = match users {
-        Users::Root => "user=\"root\"\ngroup=\"root\"\ndynamic_ownership=0\nremember_owner=0\n",
-        Users::Nobody => "user=\"+65534\"\ngroup=\"+65534\"\n",
-    };
-    // Neither control groups nor a namespace for each guest: both may be missing where tests run. The filtered capability
-    // has libvirt ask each new QEMU some 1,400 questions about its processor: 1.3 s of every start.
-    format!(
-        "{owner}security_driver=\"none\"\nnamespaces=[]\ncgroup_controllers=[]\nstdio_handler=\"file\"\n\
-         capability_filters=[\"cpu-unavailable-features\"]\n\
-         migration_address=\"10.77.0.{number}\"\nmigration_host=\"10.77.0.{number}\"\n"
-    )
 }

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use serde_json::Value;
 
 use crate::guest::{BOOT_MAX, System, instant_of};
 use crate::machine::{Disk, Machine, image, path};
 use crate::site::{Host, Site};
 
-const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
+pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 /// For what includes a first copy or a guest's start on a machine with other work.
 pub const LONG: Duration = BOOT_MAX;
 /// The VM.
@@ -26,7 +27,7 @@ pub const DISK_BYTES: u64 = 64 << 20;
 const PORT: u16 = 7443;
 
 /// A node that runs in the namespaces of `host` and protects its domains.
-fn node(site: &Site, host: &Host) -> NodeSpec {
+pub fn node(site: &Site, host: &Host) -> NodeSpec {
     let mut spec = NodeSpec::new(host.name());
     spec.within = [vec!["nsenter".to_owned()], host.entrance().to_vec()].concat();
     let vms = site.shared(&format!("vms-{}", host.name()));
@@ -36,7 +37,13 @@ fn node(site: &Site, host: &Host) -> NodeSpec {
     spec.config.insert("vm_service".to_owned(), service.into());
     spec.config.insert("listen".to_owned(), format!("0.0.0.0:{PORT}").into());
     spec.config.insert("advertise".to_owned(), format!("{}:{PORT}", host.address()).into());
-    spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = 1000 }.into());
+    spec.config.insert(
+        "testing".to_owned(),
+        "interval_ms = 1000\npoint_interval_ms = 0".parse::<toml::Table>().expect("TOML").into(),
+    );
+    // Where `trap` puts its `virsh`.
+    let programs = format!("{}/trap:{}", host.folder().display(), std::env::var("PATH").expect("a PATH"));
+    spec.environment.push(("PATH".to_owned(), programs));
     spec
 }
 
@@ -52,20 +59,23 @@ pub fn clusters(site: &Site) -> (Cluster, Cluster) {
     let p = cluster(site, "Cluster-P", P_CAP, "p");
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
-    // As the manual asks: libvirt reads its hooks when it is reloaded.
-    for host in site.hosts() {
-        let hook = host.folder().join("etc/hooks/qemu.d/landfall");
-        eventually(LONG, &format!("the hook of {}", host.name()), || hook.exists());
-        host.reload_daemon();
-    }
+
     (r, p)
 }
 
-/// The guest, writing at `host`.
+/// The guest, writing at `host`. It mounts `files.raw` of its folder, if that is there.
 pub fn mail<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
     let machine = Machine::at(site, host, MAIL);
     let images = DISKS.map(|disk| random_image(&machine, disk));
     let disks: Vec<Disk<'_>> = DISKS.iter().zip(&images).map(|(target, file)| Disk::of(target, file)).collect();
+    let files = machine.folder.join("files.raw");
+    let has_files = files.exists().then_some(Disk {
+        target: "vdc",
+        format: "raw",
+        file: &files,
+        further: "<serial>files</serial>",
+    });
+    let disks: Vec<Disk<'_>> = disks.into_iter().chain(has_files).collect();
     let devices = format!(
         "<interface type='bridge'><mac address='{MAC}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>\
          <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>"
@@ -90,12 +100,12 @@ fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
 /// Replicates the VM to the other cluster, and waits for points that follow each other.
 pub fn replicated(r: &Cluster, p: &Cluster) {
     listed(p.first());
-    p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4"]);
+    p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "24"]);
     goes_on(r.first());
 }
 
 /// Waits until the VM is in the list of VMs.
-fn listed(node: &Node) {
+pub fn listed(node: &Node) {
     eventually(LONG, &format!("{MAIL} to be listed at {}", node.name()), || {
         let listed = node.try_cli(["vm", "list"]).map_err(|failure| failure.to_string())?;
         let there = listed.as_array().into_iter().flatten().any(|vm| vm["name"] == MAIL);
@@ -162,4 +172,31 @@ pub fn number_after(told: &str, words: &str) -> u64 {
     let rest = told.split_once(words).unwrap_or_else(|| panic!("no {words:?} in {told:?}")).1;
     let digits: String = rest.trim_start().chars().take_while(char::is_ascii_digit).collect();
     digits.parse().unwrap_or_else(|_| panic!("no number after {words:?} in {told:?}"))
+}
+
+/// Waits until `vm show` at `node` gives what `is_so` accepts.
+#[track_caller]
+pub fn shows(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+    eventually(LONG, what, || {
+        let shown = node.try_cli(["vm", "show", MAIL]).map_err(|failure| failure.to_string())?;
+        if is_so(&shown) { Ok(shown) } else { Err(shown.to_string()) }
+    })
+}
+
+/// How `disk` was read in the last cycle: whether by its changes, and how many bytes.
+pub fn reading(shown: &Value, disk: &str) -> Option<(bool, u64)> {
+    let found = shown["reading"]["disks"].as_array()?.iter().find(|found| found["target"] == disk)?;
+    found["tracked"].as_bool().zip(found["read_bytes"].as_u64())
+}
+
+/// Migrates the VM live.
+pub fn migrate(from: &Host, to: &Host) {
+    let there = format!("qemu+unix:///system?socket={}", to.folder().join("run/libvirt/libvirt-sock").display());
+    from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", MAIL, &there]);
+}
+
+/// Lets the primary's cluster keep the replica after a failover.
+pub fn allow_return(p: &Cluster) {
+    p.first().cli(["settings", "set", "replication_enabled=true"]);
+    p.first().cli(["authorization", "add", R_CAP, "--storage", "default"]);
 }

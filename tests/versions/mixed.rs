@@ -4,7 +4,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{LONG, NEW, WORK, at_level, goes_on, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, goes_on, quick, released, replicate};
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
@@ -41,8 +41,8 @@ fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
     let Some(old) = released("nodes that are too old") else { return };
     let r = Cluster::of(NEW, "Cluster-R", "r.example.test").spec(quick("r1")).spec(quick("r2")).start();
     let (r1, r2) = (r.node("r1"), r.node("r2"));
-    at_level(r1, 2);
-    at_level(r2, 2);
+    at_level(r1, LEVEL);
+    at_level(r2, LEVEL);
     let token = r1.cli(["token", "create"])["token"].as_str().unwrap().to_owned();
     let stranger = Cluster::of(&old, "none", "none.example.test").spec(quick("r3")).create();
     stranger.start_agents();

@@ -83,3 +83,6 @@ pub fn at_level(node: &Node, level: u64) -> Value {
         if status["level"] == level { Ok(status) } else { Err(status.to_string()) }
     })
 }
+
+/// The level of this program.
+pub const LEVEL: u64 = landfall_proto::level::Level::OWN.0 as u64;

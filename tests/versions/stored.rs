@@ -14,7 +14,7 @@ use std::process::Command;
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 use serde_json::Value;
 
-use crate::stage::{LONG, NEW, WORK, at_level, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, quick, released, replicate};
 
 /// The VM of the stored node itself.
 const OWN: &str = "Local";
@@ -58,9 +58,9 @@ fn opens(stored: &Path) {
         if shown["vm_state"] == "stopped" { Ok(()) } else { Err(shown.to_string()) }
     });
     // And from here on it is of this version.
-    at_level(node, 2);
+    at_level(node, LEVEL);
     node.restart_agent();
-    assert_eq!(at_level(node, 2)["cluster"], "Cluster-R");
+    assert_eq!(at_level(node, LEVEL)["cluster"], "Cluster-R");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use landfall_kit::process::{Cluster, NodeSpec, eventually};
 use landfall_kit::rounds;
 
-use crate::stage::{LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
 
 const NODES: [&str; 4] = ["r1", "r2", "r3", "rw"];
 
@@ -53,18 +53,18 @@ fn upgraded(old: &Path, order: &[&str]) {
     goes_on(r.first());
     change(back, NEW);
     change(r.node(last), NEW);
-    at_level(back, 2);
+    at_level(back, LEVEL);
     r.wait_formed();
     eventually(LONG, "every member to say its level", || {
         let status = back.cli(["cluster", "status"]);
-        let all = status["members"].as_array().unwrap().iter().all(|member| member["level"] == 2);
+        let all = status["members"].as_array().unwrap().iter().all(|member| member["level"] == LEVEL);
         if all { Ok(()) } else { Err(status.to_string()) }
     });
     // The primary's cluster still runs the older program.
     goes_on(r.first());
     moves(&r);
     change(p.first(), NEW);
-    at_level(p.first(), 2);
+    at_level(p.first(), LEVEL);
     goes_on(r.first());
 }
 

@@ -57,6 +57,10 @@ pub struct Demo {
     /// Takes less time: smaller disks, shorter intervals. Default: off.
     #[arg(long)]
     pub fast: bool,
+    /// Shows a real Linux guest under libvirt and QEMU instead, on hosts in namespaces. Needs root, but no KVM. Default:
+    /// off.
+    #[arg(long, conflicts_with_all = ["disk", "fast"])]
+    pub libvirt: bool,
 }
 
 /// The command line as clap knows it, with the settings in the help of `settings set`.

@@ -65,6 +65,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     found.0.extend(farewell::findings(&facts.farewells));
     found.0.extend(storage_name::findings(&facts.unknown_storage));
     found.0.extend(leftover::findings(&facts.left));
+    found.0.extend(facts.noted.iter().cloned());
     of_lines(&facts.lines, &mut found);
     for (whose, until) in &facts.certificates {
         of_certificate(whose, *until, facts.now, &mut found);
@@ -276,6 +277,7 @@ mod tests {
 
     fn well() -> Facts {
         Facts {
+            noted: Vec::new(),
             now: NOW,
             cluster: ClusterFact { cap: "r.contoso.com".into(), owned: true, quorate: true, voters: 3, live_voters: 3 },
             nodes: vec![node("r1"), node("r2")],

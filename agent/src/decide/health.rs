@@ -60,6 +60,25 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
     }
 }
 
+/// What the points lack although they are made.
+fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
+    if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
+        let message = format!("a new disk is not in the recovery points: {}", fault.message);
+        reasons.warning("disk_left_out", message, reasons.vm("show"));
+        let first = format!("; before `vm enable`, run `{}`", reasons.vm("disable"));
+        reasons.mended_by(
+            fault.remedy.clone().map(|remedy| if remedy.contains("vm enable") { remedy + &first } else { remedy }),
+        );
+    }
+    if let Some(why) = &sender.reading.0.application_overdue {
+        let message = format!("the last two application-consistent points are missing: {why}");
+        reasons.warning("no_application_point", message, reasons.vm("show"));
+        let remedy =
+            "run qemu-guest-agent in the guest, with a channel org.qemu.guest_agent.0; `virsh domtime VM` tries it";
+        reasons.mended_by(Some(remedy.to_owned()));
+    }
+}
+
 /// Why the sender cannot send, and how the VM stands by that; `None` where that mends itself in a moment. `receiver` is
 /// the node that receives it with its data address, as far as both are known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
@@ -188,6 +207,7 @@ pub fn of_primary<N: Display>(
         reasons.warning("point_unconfirmed", message, "landfall cluster status");
     }
     window(&mut reasons, sender, interval);
+    reading(&mut reasons, sender);
     if primary.paused.is_some() {
         return reasons.verdict(ReplicationState::Suspended);
     }

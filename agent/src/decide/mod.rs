@@ -6,6 +6,7 @@
 //! list in `clippy.toml`.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod application;
 pub mod cap_address;
 pub mod cap_address_findings;
 pub mod copies;

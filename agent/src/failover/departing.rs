@@ -17,7 +17,7 @@ use crate::decide::failover::{last_content, learned, wish};
 use crate::membership::peers;
 use crate::node::answers::mismatched;
 use landfall_api::events::Happening;
-use landfall_vm::service::{VmReport, VmRole, VmState};
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
 /// How often the VM service's list and the sender's figures are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -121,7 +121,7 @@ impl Failover {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        timeout(SERVICE_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
+        timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
     }
 
     /// The VM as its service reports it once it is off.

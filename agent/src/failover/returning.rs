@@ -22,7 +22,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::local::Local;
 use landfall_replica::folder::{Epochs, ReplicaStore};
 use landfall_replica::image::{Readable, Source};
-use landfall_vm::service::{Image, VmRole, VmState};
+use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
     pub(super) fn reconcile_returns(&self, state: &Arc<State>) {
@@ -46,7 +46,7 @@ impl Failover {
         let mut guard = store.lock_owned().await;
         if let Some(report) = own {
             if report.state != VmState::Stopped {
-                timeout(SERVICE_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+                timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 return Err(Refusal::new(Class::Failed, "still_running", "the VM has just been stopped"));
             }
             guard = self.make_point(guard, &replica, back, report.images).await?;
@@ -98,8 +98,10 @@ impl Failover {
         let taken_at = clock.wall();
         blocking(move || {
             store.set_recovery_points(points)?;
-            let sources =
-                disks.iter().map(|disk| Source::open(image_of(&images, disk)?)).collect::<Result<Vec<_>, _>>()?;
+            let sources = disks
+                .iter()
+                .map(|disk| Source::open_at_rest(image_of(&images, disk)?))
+                .collect::<Result<Vec<_>, _>>()?;
             let local: Vec<Local<'_>> =
                 disks.iter().zip(&sources).map(|(disk, source)| (disk.clone(), source as &dyn Readable)).collect();
             // A branch is another content than the point of that number.

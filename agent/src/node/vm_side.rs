@@ -17,7 +17,7 @@ use tokio::sync::{OnceCell, watch};
 use crate::decide::sender::Here;
 use crate::node::disk_formats::Retained;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
-use landfall_vm::instant::Abilities;
+use landfall_vm::instant::{Abilities, Note};
 use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
 
 /// How long a report is believed: four of them. Every node's `node list` is to name a service that hangs within six
@@ -109,6 +109,18 @@ impl VmSide {
             let side = self.clone();
             tokio::spawn(async move { side.abilities().await });
         }
+    }
+
+    /// What the service notes of `vm`; without one, all its findings. As many as fit into an answer.
+    pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
+        let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
+        let notes = service.notes().await.unwrap_or_default().into_iter();
+        let mut bytes = 0;
+        let fits = |note: &Note| {
+            bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();
+            bytes < landfall_proto::limits::CONTROL_FRAME_MAX / 2
+        };
+        notes.filter(|note| vm.map_or_else(|| note.is_finding(), |vm| note.vm == vm)).take_while(fits).collect()
     }
 
     /// Takes in a report.

@@ -54,12 +54,14 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     let state = node.state();
     let mut facts = committed(node, &state)?;
     let dialled = cap_address::dial(node, &state, end);
-    let (others, listed, dialled, left) = tokio::join!(
+    let (noted, others, listed, dialled, left) = tokio::join!(
+        timeout_at(end, super::notes::findings(node)),
         try_all(node, &state, end),
         timeout_at(end, vms::list(control)),
         dialled,
         timeout_at(end, storing::ended(control))
     );
+    facts.noted = noted.unwrap_or_default();
     match left {
         Ok(Ok(left)) => facts.left = left,
         Ok(Err(_)) | Err(_) => facts.unfinished.push("storage list".to_owned()),

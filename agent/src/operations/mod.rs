@@ -14,6 +14,7 @@ mod failover;
 mod failover_status;
 mod leaving;
 pub(crate) mod network;
+mod notes;
 mod pausing;
 mod places;
 mod placing;

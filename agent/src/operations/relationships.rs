@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
+use landfall_proto::model::{Command, Frequency, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::check_start;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +25,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_vm::service::fault_without;
+use landfall_vm::service::{fault_beside_untracked, fault_without};
 
 /// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
@@ -70,7 +70,7 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
              first, which also ends its recovery points there",
         ));
     }
-    let (host, local) = measured(node, vm, id, &request.exclude).await?;
+    let (host, local) = measured(node, vm, id, &request).await?;
     if !state.peers.contains(&request.to) {
         let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
         return Err(Refusal::new(
@@ -117,12 +117,12 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
 
 /// The VM as it is on a live node, without a fault of a disk that is replicated, and the node. One that was found a moment
 /// ago is waited for: its images are looked at in the background.
-async fn measured(
-    node: &Node,
-    vm: &VmSelector,
-    id: VmId,
-    excluded: &[DiskTarget],
-) -> Result<(NodeName, LocalVm), Refusal> {
+async fn measured(node: &Node, vm: &VmSelector, id: VmId, request: &VmEnable) -> Result<(NodeName, LocalVm), Refusal> {
+    if request.untracked && request.frequency_seconds != Frequency::QuarterHour {
+        let seconds = u32::from(request.frequency_seconds).to_string();
+        return Err(Refusal::invalid("frequency", &seconds, "use 900 with --untracked: each cycle reads whole disks"));
+    }
+    let fault_of = if request.untracked { fault_beside_untracked } else { fault_without };
     let deadline = Instant::now() + MEASURE_WAIT;
     loop {
         let mut census = census(node).await;
@@ -130,7 +130,7 @@ async fn measured(
             Refusal::new(Class::NotFound, "not_found", format!("no live node of this cluster has the VM {vm}"))
                 .field("vm")
         })?;
-        match &fault_without(report.fault.clone(), excluded) {
+        match &fault_of(report.fault.clone(), &request.exclude) {
             None => return Ok((host, report)),
             Some(fault) if Code::of(fault) == Some(Code::NotMeasured) && Instant::now() < deadline => {
                 sleep(CHECK_INTERVAL).await;

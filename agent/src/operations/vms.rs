@@ -158,7 +158,9 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
 /// One VM, with where its files are.
 pub async fn show(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let mut shown = described(control, vm).await?;
-    places::add(control, &mut shown).await;
+    let (notes, ()) =
+        tokio::join!(super::notes::of(&control.node, shown.status.uuid), places::add(control, &mut shown));
+    shown.notes.extend(notes);
     Ok(shown)
 }
 
@@ -193,6 +195,7 @@ async fn described(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
                 .map(Into::into),
             limited_to_kbit: sender.as_ref().and_then(|sender| sender.limited_to_kbit),
             compared: sender.as_ref().and_then(|sender| sender.compared.clone()).map(Into::into),
+            reading: sender.as_ref().map(|sender| sender.reading.0.clone().into()),
             fault: sender.and_then(|sender| sender.fault).map(Into::into),
             paused_since: primary.paused.map(Into::into),
             starts_at: primary.starts_at.map(Into::into),
@@ -287,6 +290,7 @@ fn detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
         limited_to_kbit: None,
         excluded_disks: Vec::new(),
         compared: None,
+        reading: None,
         rivals: Vec::new(),
         passed_over: Vec::new(),
         replica_folder: None,

@@ -381,7 +381,7 @@ impl Receiver {
             }
             DataRequest::Begin(set) => {
                 self.check(admitted)?;
-                let stays = self.replicas.stays(&self.replica(admitted)?, &store, set.tip);
+                let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
                 let set = ChangeSet { stays, ..set };
                 match store.begin(epochs, &set)? {
                     Begun::Staging(0) => passing.begin(&store, &set),

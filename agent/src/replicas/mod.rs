@@ -21,8 +21,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use landfall_proto::id::{Epoch, Root, StorageName, VmId};
-use landfall_proto::message::control::{HolderFigures, Point, PointState, StagingFaults, Traffic};
-use landfall_proto::message::data::Tip;
+use landfall_proto::message::control::{Consistency, HolderFigures, Point, PointState, StagingFaults, Traffic};
+use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -220,10 +220,12 @@ impl Replicas {
     }
 
     /// Whether the point that a change set is about to make stays, for this node to say as the holder: as it was said
-    /// when the change set began, else by the time that has gone by.
-    pub fn stays(&self, replica: &Replica, store: &ReplicaStore, tip: Tip) -> bool {
-        let begun = store.begun(tip).map(|set| set.stays);
-        begun.unwrap_or_else(|| self.spacing.stays(&self.node, replica, store.manifest()))
+    /// when the change set began, else by the time that has gone by. An application-consistent one always does.
+    pub fn stays(&self, replica: &Replica, store: &ReplicaStore, set: &ChangeSet) -> bool {
+        let begun = store.begun(set.tip).map(|set| set.stays);
+        begun.unwrap_or_else(|| {
+            set.consistency == Consistency::Application || self.spacing.stays(&self.node, replica, store.manifest())
+        })
     }
 
     /// A point was just listed in `store`.

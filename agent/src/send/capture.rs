@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
@@ -57,6 +58,8 @@ pub struct Captured {
     pub stood_still_micros: u64,
     /// Bytes that differ although their disk's changes are reported and they were not.
     pub missed: Vec<(DiskTarget, u64)>,
+    /// How each disk was read.
+    pub readings: Vec<DiskReading>,
     /// What to remember of the scans.
     pub scans: Vec<(DiskTarget, LastScan)>,
 }
@@ -110,7 +113,7 @@ pub async fn capture(
         }
     };
     // Last of all, so that a VM that leaves this node next takes the mark along.
-    let mark = Mark(content_root_of(&scanned.disks));
+    let mark = Mark(content_root_of(&scanned.found.disks));
     let thawed = standstill.end_as(mark, base.tip().map(|tip| Mark(tip.root))).await?;
     if let Some(needed) = scanned.writer.lacks() {
         workshop.room.lacks(needed, clock.now());
@@ -133,7 +136,7 @@ async fn finish(
     instant: Taken,
     frozen: &Frozen,
 ) -> Result<Captured, Refusal> {
-    let Scanned { mut writer, turn, disks, scans, missed } = scanned;
+    let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings } } = scanned;
     let Taken { sequence, taken_at, stood_still_micros } = instant;
     let change_set = ChangeSet {
         base: base.tip(),
@@ -158,7 +161,7 @@ async fn finish(
         Err(refusal)
     })
     .await?;
-    Ok(Captured { change_set, method: frozen.method, stood_still_micros, missed, scans })
+    Ok(Captured { change_set, method: frozen.method, stood_still_micros, missed, readings, scans })
 }
 
 struct Job {
@@ -178,14 +181,13 @@ struct Scanned {
     // Dropped in this order: what the writer still holds reaches its file before another's turn.
     writer: ChangeSetWriter,
     turn: OwnedMutexGuard<()>,
-    disks: Vec<(DiskSpec, Root)>,
-    scans: Vec<(DiskTarget, LastScan)>,
-    missed: Vec<(DiskTarget, u64)>,
+    found: Found,
 }
 
 /// What was found of the disks.
 #[derive(Default)]
 struct Found {
+    readings: Vec<DiskReading>,
     disks: Vec<(DiskSpec, Root)>,
     scans: Vec<(DiskTarget, LastScan)>,
     missed: Vec<(DiskTarget, u64)>,
@@ -197,7 +199,7 @@ impl Job {
         let spool = self.workshop.spool();
         let mut writer = ChangeSetWriter::create(&spool, None)?.leaving(ROOM_KEPT);
         match self.scan_disks(&mut writer) {
-            Ok(Found { disks, scans, missed }) => Ok(Scanned { writer, turn, disks, scans, missed }),
+            Ok(found) => Ok(Scanned { writer, turn, found }),
             Err(refusal) => {
                 drop(writer);
                 // A part of an instant is worth nothing, and takes room.
@@ -214,11 +216,14 @@ impl Job {
             let source = open_at(&self.images, &self.views, spec)?;
             let stamp = source.stamp()?;
             let began_nanos = nanos(self.clock.as_ref());
-            let changed = source.changed()?;
+            let changed = super::slices::changed(&source, &self.views, spec)?;
             let missed = changed.as_ref().map_or(0, |changed| self.written.missed(&spec.target, changed));
             found.missed.extend((missed > 0).then(|| (spec.target.clone(), missed)));
             let changed = changed.map(|changed| self.written.of(spec, changed));
-            let root = self.scan_disk(&indexes, writer, (number, spec), (&source, changed), stamp.as_ref())?;
+            let tracked = changed.is_some();
+            let (root, read_bytes) =
+                self.scan_disk(&indexes, writer, (number, spec), (&source, changed), stamp.as_ref())?;
+            found.readings.push(DiskReading { target: spec.target.clone(), tracked, read_bytes });
             if let Some(stamp) = stamp {
                 let scan = LastScan { stamp, run: self.run, stopped: self.stopped, began_nanos };
                 found.scans.push((spec.target.clone(), scan));
@@ -228,7 +233,7 @@ impl Job {
         Ok(found)
     }
 
-    /// The root of a disk, and its changes into `writer`. Its index is kept under that root.
+    /// The root of a disk and how much of it was read; its changes go into `writer`. Its index is kept under that root.
     fn scan_disk(
         &self,
         indexes: &IndexFolder,
@@ -236,7 +241,7 @@ impl Job {
         (number, spec): (u16, &DiskSpec),
         (source, changed): (&Source, Option<Vec<Range<u64>>>),
         stamp: Option<&FileStamp>,
-    ) -> Result<Root, Refusal> {
+    ) -> Result<(Root, u64), Refusal> {
         let known = self.known_root(&spec.target);
         let last = match &self.base {
             Base::Point(..) => known.and_then(|_| self.record.scan(&spec.target)),
@@ -244,7 +249,7 @@ impl Job {
         };
         let unchanged = last.is_some_and(|last| may_skip(last, stamp, self.run, self.stopped));
         if let Some(root) = known.filter(|_| unchanged) {
-            return Ok(root);
+            return Ok((root, 0));
         }
         let baseline = match known {
             Some(root) if changed.is_some() => indexes.find_to_update(&spec.target, &root)?,
@@ -267,7 +272,7 @@ impl Job {
         if known != Some(found) {
             indexes.keep(&spec.target, &found)?;
         }
-        Ok(found)
+        Ok((found, spec.bytes))
     }
 
     /// As [`Job::scan_disk`], where only `ranges` of the disk can have changed: at the cost of those.
@@ -279,14 +284,14 @@ impl Job {
         source: &Source,
         baseline: &HashIndex,
         ranges: &[Range<u64>],
-    ) -> Result<Root, Refusal> {
+    ) -> Result<(Root, u64), Refusal> {
         let length = ranges.iter().map(|range| range.end - range.start).sum();
         check_index(&self.workshop.folder, &spec.target, length)?;
         let mut update = indexes.begin_update(&spec.target, baseline)?;
         let mut spool = |extent| writer.append(&extent);
         let delta = scan_ranges(source, number, ranges, &mut update, &mut spool)?;
         tracing::debug!(disk = %spec.target, length, ?delta, "read what was written");
-        indexes.keep_update(&spec.target, update)
+        Ok((indexes.keep_update(&spec.target, update)?, length))
     }
 
     fn known_root(&self, target: &DiskTarget) -> Option<Root> {
@@ -391,7 +396,7 @@ mod tests {
         let (job, _) = job(folder.path(), &indexed, true);
         let (indexes, target) = (job.workshop.indexes().unwrap(), job.disks[0].target.clone());
         let scanned = job.run().unwrap();
-        assert_eq!((scanned.disks[0].1, scanned.writer.counts().extents), (root(&indexed), 0));
+        assert_eq!((scanned.found.disks[0].1, scanned.writer.counts().extents), (root(&indexed), 0));
         assert!(indexes.find(&target, &root(&indexed)).unwrap().is_some());
     }
 
@@ -407,12 +412,12 @@ mod tests {
                 file.write_all_at(&now[70_000..70_001], 70_000).unwrap();
             }
             let scanned = job.run().unwrap();
-            assert_eq!((scanned.disks[0].1, scanned.writer.counts().extents), (root(&now), u64::from(write)));
+            assert_eq!((scanned.found.disks[0].1, scanned.writer.counts().extents), (root(&now), u64::from(write)));
         }
         // That it ran in between says enough.
         let folder = tempfile::tempdir().unwrap();
         let (job, _file) = job(folder.path(), &random_bytes(BYTES as usize, 2), true);
         let scanned = Job { run: 4, ..job }.run().unwrap();
-        assert_eq!(scanned.disks[0].1, root(&content));
+        assert_eq!(scanned.found.disks[0].1, root(&content));
     }
 }

@@ -11,6 +11,8 @@ pub mod tally;
 pub mod transfers;
 pub mod unfollowed;
 
+mod application;
+mod borrow;
 pub mod capture;
 mod clock;
 mod flight;
@@ -23,6 +25,7 @@ pub mod record;
 pub mod room;
 pub mod session;
 mod slices;
+mod untracking;
 mod workshop;
 pub mod written;
 
@@ -107,6 +110,9 @@ struct Line {
     silent: Option<Epoch>,
     /// When the other side's clock was last asked for.
     clock_asked: Option<Time>,
+    /// Whether the other nodes were asked for their indexes.
+    borrowed: bool,
+    application: crate::decide::application::History,
 }
 
 /// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
@@ -150,6 +156,8 @@ impl Sender {
             doubt: false,
             silent: None,
             clock_asked: None,
+            borrowed: false,
+            application: Default::default(),
         };
         self.show_points(&line);
         self.forget_if_asked(&mut line).await;
@@ -288,6 +296,7 @@ impl Sender {
             let (workshop, now) = (self.workshop.clone(), self.node.outside.clock.now());
             blocking(move || workshop.room.check(&workshop.folder, now)).await?;
             self.activity("comparing");
+            self.borrow_indexes(line, session.newest).await;
             let base = prepare::base(self, line_base(line), &mut session).await?;
             self.activity("capturing");
             self.take_instant(line, base, &session).await?;

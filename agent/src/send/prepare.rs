@@ -31,7 +31,7 @@ use crate::decide::resync::Indexes;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
 use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges};
-use landfall_vm::service::{VmState, fault_without};
+use landfall_vm::service::{VmState, fault_beside_untracked};
 
 /// What the next capture compares with, and what is known of the changes since.
 pub(super) async fn base(
@@ -60,7 +60,7 @@ pub(super) async fn base(
         .vms
         .vm(sender.primary.vm.id)
         .ok_or_else(|| Refusal::new(Class::Failed, "vm_gone", "the VM service does not list the VM now"))?;
-    if let Some(fault) = fault_without(report.fault.clone(), &sender.primary.excluded) {
+    if let Some(fault) = fault_beside_untracked(report.fault.clone(), &sender.primary.excluded) {
         return Err(Trouble::Here(fault));
     }
     // A first copy waits for its turn: it would take the line from those that are nearer to their first point.

@@ -4,11 +4,12 @@
 //! A grown disk grows the replica; an added one is copied beside the change sets; a removed one is not in later points.
 //! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
 
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
+use landfall_vm::service::{VmReport, fault_beside_untracked};
 
 use crate::send::senders::Senders;
 use landfall_api::events::Happening;
@@ -20,7 +21,9 @@ impl Senders {
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
             let idle = primary.rivals.is_empty() && primary.stopped.is_none() && !state.departures.contains(&vm);
-            let Some(report) = node.vms.vm(vm).filter(|report| idle && report.fault.is_none()) else { continue };
+            let Some(report) = node.vms.vm(vm).filter(|report| idle && fault(primary, report).is_none()) else {
+                continue;
+            };
             let now = report.vm.without(&primary.excluded);
             let is_other = shrank(&primary.vm, &now) || turned(&primary.vm, &now).is_some();
             if now == primary.vm || now.disks.is_empty() || is_other || !self.begin_step(vm) {
@@ -40,6 +43,15 @@ impl Senders {
         }
     }
 
+    /// Why a disk that `vm` has gained is not replicated. Points go on without it, which must not pass for healthy.
+    pub(super) fn left_out(&self, vm: VmId) -> Option<Refusal> {
+        let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
+        let primary = state.primaries.get(&vm)?;
+        let fault = fault(primary, &report).filter(|fault| Code::of(fault) != Some(Code::NotMeasured))?;
+        let now = report.vm.without(&primary.excluded);
+        now.disks.iter().any(|disk| bytes_of(&primary.vm, &disk.target).is_none()).then_some(fault)
+    }
+
     async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
         self.place(&primary.to, now, primary.frequency, primary.recovery_points).await?;
         self.node().proposer.commit(Command::Reshape(Box::new(now.clone()))).await?;
@@ -49,6 +61,10 @@ impl Senders {
         }
         Ok(())
     }
+}
+
+fn fault(primary: &Primary, report: &VmReport) -> Option<Refusal> {
+    fault_beside_untracked(report.fault.clone(), &primary.excluded)
 }
 
 fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

@@ -35,7 +35,7 @@ use landfall_replica::folder::local::Local;
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::{Baseline, HashIndex, IndexFolder, Readable, Source, scan, scan_ranges};
 use landfall_vm::instant::{Asked, Instant, View};
-use landfall_vm::service::{Image, ImageFormat, VmRole, fault_without};
+use landfall_vm::service::{Image, ImageFormat, VmRole, fault_beside_untracked};
 use landfall_vm::standstill::Standstill;
 
 /// The file that says what a seed is.
@@ -143,7 +143,7 @@ async fn write(node: &Node, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> 
             .remedy("run the command in the primary's cluster, while the VM service runs there")
     })?;
     let excluded = node.state().primaries.get(&vm).map(|primary| primary.excluded.clone()).unwrap_or_default();
-    if let Some(fault) = fault_without(report.fault.clone(), &excluded) {
+    if let Some(fault) = fault_beside_untracked(report.fault.clone(), &excluded) {
         return Err(fault);
     }
     let (disks, clock) = (report.vm.disks.clone(), Arc::clone(&node.outside.clock));

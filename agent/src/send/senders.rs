@@ -98,6 +98,7 @@ impl Senders {
 
     /// Keeps roles and senders in step with the committed state and with what the VM service lists.
     pub async fn run(self) {
+        self.node.tasks.spawn(super::untracking::run(self.node.clone()));
         let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
         while changes.next().await.is_some() {
             let state = self.node.state();
@@ -260,7 +261,7 @@ impl Senders {
         Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry })
     }
 
-    fn workshop(&self, vm: VmId) -> Workshop {
+    pub(super) fn workshop(&self, vm: VmId) -> Workshop {
         lock(&self.workshops).entry(vm).or_insert_with(|| Workshop::new(self.folder(vm))).clone()
     }
 
@@ -325,6 +326,7 @@ impl Senders {
             (figures.receiver, figures.assignment) = (Some(heard.node), Some(heard.epoch));
         }
         figures.fault = figures.fault.map(|fault| self.unfollowed.behind(vm, fault));
+        figures.reading.0.left_out = self.left_out(vm);
         let traffic = self.tallies.sent(vm);
         let limited_to_kbit = self.limits.now(vm).map(|bytes| bytes / 125);
         Some(SenderFigures { statistics: self.tallies.statistics(vm), traffic, limited_to_kbit, ..figures })

@@ -5,6 +5,7 @@
 //! the disk is read in slices, each in an instant of its own, with a pause between two; and at half speed, because the
 //! guest's own writes wait for the same disk. What is written meanwhile is found by the mark that was set before.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -40,6 +41,14 @@ pub(super) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Resu
     let Some(view) = views.iter().find(|view| view.target == disk.target) else { return Source::open(image) };
     let export = Export { socket: view.socket.clone(), name: view.export.clone(), changed: view.changed.clone() };
     Source::view(&export, disk.bytes)
+}
+
+/// What was written to `disk` since the mark of the instant at which `source` was opened, if that is known.
+pub(super) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Vec<Range<u64>>>, Refusal> {
+    match views.iter().any(|view| view.target == disk.target && view.unchanged) {
+        true => Ok(Some(Vec::new())),
+        false => source.changed(),
+    }
 }
 
 /// Where a disk is read while its VM may run.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::message::control::Compared;
 use landfall_proto::message::data::{Extent, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
@@ -20,7 +21,7 @@ use crate::node::Node;
 use landfall_api::events::Happening;
 use landfall_replica::image::{Baseline, Ranges, scan};
 use landfall_vm::instant::{Asked, Instant, Mark};
-use landfall_vm::service::FreezeMethod;
+use landfall_vm::service::{FreezeMethod, ImageFormat};
 use landfall_vm::standstill::Standstill;
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
@@ -109,18 +110,27 @@ impl Sender {
         let there = session.newest.map_or(0, |tip| tip.sequence);
         let sequence = line.record.last().max(there).saturating_add(1);
         let disks = &self.primary.vm.disks;
-        let asked = |written: &Written| Asked::since(written.since.or(mark_of(base.tip())));
+        let application = self.wants_application(line).await;
+        let asked = |written: &Written| {
+            let mut asked = Asked::since(written.since.or(mark_of(base.tip())));
+            asked.application = application;
+            asked
+        };
         let mut begun = self.begin(asked(&written), written.since.is_some()).await?;
         let check = written.since.is_none() && self.is_check_due(&begun.1).await?;
+        self.record_whole_reading(&begun.1, check, written.since.is_some());
         if let Base::Point(newest, roots) = &base
             && (check || disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)))
         {
             written = self.search(begun, *newest, roots, check).await?;
             begun = self.begin(asked(&written), written.since.is_some()).await?;
         }
-        let unknown = begun.1.views.iter().filter(|view| view.changed.is_none()).map(|view| view.target.clone());
+        if application {
+            self.record_application(line, &begun.1);
+        }
+        let unknown = begun.1.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
         self.workshop.note_unknown(unknown.collect(), written.since.is_some());
-        let is_tracked = begun.1.views.iter().any(|view| view.changed.is_some());
+        let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
         let subject = Subject { disks, base, sequence, record: &line.record, written };
         let captured = capture(&self.node.outside.clock, &self.workshop, subject, begun).await?;
         for (disk, bytes) in &captured.missed {
@@ -138,10 +148,38 @@ impl Sender {
                 FreezeMethod::Off => "off".to_owned(),
             });
             figures.frozen_micros = captured.stood_still_micros;
+            figures.reading.0.disks = captured.readings;
         });
         line.record.scans = captured.scans;
         line.flight = Some(captured.change_set);
         Ok(())
+    }
+
+    /// Records why tracked disks are about to be read whole, if they are.
+    fn record_whole_reading(&self, instant: &Instant, check: bool, just_marked: bool) {
+        let was_tracked = |target: &DiskTarget| {
+            let figures = self.figures.borrow();
+            let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
+            let image = instant.frozen.images.iter().find(|image| image.target == *target);
+            before.map_or(image.is_some_and(|image| image.format == ImageFormat::Qcow2), |disk| disk.tracked)
+        };
+        let unknown =
+            instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
+        let lost: Vec<&str> =
+            unknown.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
+        let (code, message) = if check {
+            ("weekly_check", "once a week the disks are read to check that tracking misses no write".to_owned())
+        } else if !lost.is_empty() && !just_marked {
+            let disks = lost.join(", ");
+            (
+                "tracking_lost",
+                format!("there was no record of the writes to {disks}, as after a crash of QEMU or of its host"),
+            )
+        } else {
+            return;
+        };
+        let whole = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
+        self.figures.send_modify(|figures| figures.reading.0.read_whole = Some(whole));
     }
 
     /// Takes an instant. After disks were read for it, it is worth waiting until others are done with the VM.
@@ -159,7 +197,7 @@ impl Sender {
 
     /// Whether what is reported as written is to be held against the disks.
     async fn is_check_due(&self, instant: &Instant) -> Result<bool, Refusal> {
-        if instant.views.iter().all(|view| view.changed.is_none()) {
+        if instant.views.iter().all(|view| !view.is_tracked()) {
             return Ok(false);
         }
         let (workshop, now) = (self.workshop.clone(), self.node.outside.clock.wall());
@@ -173,7 +211,7 @@ impl Sender {
     /// Whether all of a disk would have to be read at this instant although its changes are known as a rule.
     fn must_be_searched(&self, instant: &Instant, disk: &DiskSpec) -> bool {
         let view = instant.views.iter().find(|view| view.target == disk.target);
-        view.is_some_and(|view| view.changed.is_none())
+        view.is_some_and(|view| !view.is_tracked())
             && disk.bytes > SMALL_BYTES
             && !self.workshop.is_untracked(&disk.target)
     }
@@ -192,7 +230,9 @@ impl Sender {
         let (mut written, mut to_read) = (Written::default(), Vec::new());
         for disk in &self.primary.vm.disks {
             let (instant, spec) = (instant.clone(), disk.clone());
-            let changed = move || open_at(&instant.frozen.images, &instant.views, &spec)?.changed();
+            let changed = move || {
+                super::slices::changed(&open_at(&instant.frozen.images, &instant.views, &spec)?, &instant.views, &spec)
+            };
             let reported = blocking(changed).await?;
             if check || reported.is_none() {
                 to_read.push((disk, reported.clone()));

@@ -157,6 +157,8 @@ impl Parts {
             }
             ControlRequest::Seed { vm, folder, import } => self.seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
+            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, node.vms.notes(vm).await),
+            ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,
             ControlRequest::Stored(_, after) => self.stored(after).await,
         }
     }

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
-use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::id::{DiskTarget, Root};
 use serde::{Deserialize, Serialize};
 
 use crate::service::{FreezeId, Frozen};
+
+pub use landfall_proto::message::reading::Note;
 
 /// What a VM service can do beside what every one can.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +65,14 @@ pub struct Instant {
     /// Why the guest's file systems were not at rest although that was asked for.
     #[serde(default)]
     pub not_at_rest: Option<String>,
+    /// For how long the guest's file systems were frozen at most, in microseconds.
+    #[serde(default)]
+    pub at_rest_micros: u64,
 }
 
 impl From<Frozen> for Instant {
     fn from(frozen: Frozen) -> Self {
-        Self { frozen, views: Vec::new(), not_at_rest: None }
+        Self { frozen, views: Vec::new(), not_at_rest: None, at_rest_micros: 0 }
     }
 }
 
@@ -97,24 +102,19 @@ pub struct View {
     /// that is not known.
     #[serde(default)]
     pub changed: Option<String>,
+    /// Nothing was written since the mark, whatever the server says.
+    #[serde(default)]
+    pub unchanged: bool,
 }
 
 impl View {
     /// A disk whose changes are not known.
     pub fn new(target: DiskTarget, socket: PathBuf, export: String) -> Self {
-        Self { target, socket, export, changed: None }
+        Self { target, socket, export, changed: None, unchanged: false }
     }
-}
 
-/// Something that people should know of a VM, which does not keep it from being replicated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
-    /// The VM.
-    pub vm: VmId,
-    /// A stable word.
-    pub code: String,
-    /// One sentence for people.
-    pub message: String,
-    /// What to do about it.
-    pub remedy: String,
+    /// Whether it is known what was written since the mark.
+    pub fn is_tracked(&self) -> bool {
+        self.unchanged || self.changed.is_some()
+    }
 }

@@ -65,6 +65,22 @@ fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<Str
     out + &respell(&text[begin..], rest, find)
 }
 
+/// `command` with qcow2 wherever it gives QEMU's programs the format `word`: that is what a failover runs it on.
+pub(crate) fn as_qcow2(command: &[String], word: &str) -> Vec<String> {
+    const KEYS: [&str; 4] = ["format", "driver", "-f", "--format"];
+    let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_');
+    let mut after_key = false;
+    let mut replace = |piece: &str| {
+        let token = piece.trim_end_matches(|letter| !is_part(letter));
+        let is_format = after_key && token == word;
+        if !token.is_empty() {
+            after_key = KEYS.contains(&token) || token.ends_with(".driver");
+        }
+        if is_format { piece.replacen(word, "qcow2", 1) } else { piece.to_owned() }
+    };
+    command.iter().map(|part| part.split_inclusive(|letter| !is_part(letter)).map(&mut replace).collect()).collect()
+}
+
 /// The disks whose image the command of `launch` does not name: a failover cannot tell it where their content is. None
 /// where there is no command.
 pub fn unnamed(launch: &Launch) -> Vec<DiskTarget> {
@@ -106,6 +122,17 @@ mod tests {
     use landfall_proto::model::LaunchImage;
 
     use super::*;
+
+    #[test]
+    fn a_foreign_format_is_replaced_where_it_is_a_format_and_nowhere_else() {
+        let command = |format: &str| {
+            let parts =
+                ["-f", "F", "file=vmdk/a.vmdk,format=F,id=vmdk", r#"{"driver": "F"}"#, "qemu-io -f F vmdk", "vmdk"];
+            parts.map(|part| part.replace('F', format))
+        };
+        assert_eq!(as_qcow2(&command("vmdk"), "vmdk"), command("qcow2"));
+        assert_eq!(as_qcow2(&command("raw"), "vmdk"), command("raw"));
+    }
 
     fn named(folder: &Path, path: &str) -> Named {
         let metadata = fs::metadata(folder.join(path)).unwrap();

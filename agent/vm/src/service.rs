@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 
+/// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
+pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
+
 /// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
 #[async_trait]
 pub trait VmService: Send + Sync + 'static {
@@ -117,6 +120,13 @@ pub trait VmService: Send + Sync + 'static {
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let _ = (mark, keep);
         self.thaw(freeze).await
+    }
+
+    /// Forgets all marks of a VM that is not replicated, and stops tracking its writes. The agent repeats it whenever the
+    /// VM was started or stopped.
+    async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
+        let _ = vm;
+        Ok(())
     }
 
     /// What people should know of the VMs here, for `vm show` and `doctor`.
@@ -247,6 +257,12 @@ pub fn fault_without(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<
         field.strip_prefix("disk.").is_some_and(|target| excluded.iter().any(|disk| disk.as_str() == target))
     };
     fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_excluded)))
+}
+
+/// As [`fault_without`], if large disks may be read whole for each point. They may once a VM is replicated: slow points are
+/// better than none.
+pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
+    fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))
 }
 
 /// The code of [`VmReport::fault`] of a VM whose images have not been checked yet.

@@ -24,8 +24,8 @@ const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 /// and gives up after 30 s.
 const SLICE: Duration = Duration::from_secs(10);
 
-/// How long the VM service may take to freeze or thaw.
-const FREEZE_DEADLINE: Duration = Duration::from_secs(30);
+/// How long the VM service may take to freeze or thaw: a guest's agent that hangs is waited for twice, 20 s each.
+const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A freeze that is thawed whatever happens: also where the capture is given up half-way, so that no VM stands still
 /// for a sender that is gone.

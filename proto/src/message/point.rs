@@ -1,8 +1,9 @@
 //! Recovery points, as agents report them to each other.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::id::{NodeName, Root, UnixMillis};
+use crate::level::{self, Level};
 
 /// A recovery point as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,13 +30,34 @@ pub struct Point {
 }
 
 /// What kind of instant a point is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
     /// As after a power cut: all disks at one instant of a running VM.
     Crash,
     /// The VM was off.
     Off,
+    /// The guest had flushed and frozen its file systems.
+    Application,
+}
+
+impl Consistency {
+    /// The level since which agents know [`Consistency::Application`].
+    pub const APPLICATION_SINCE: Level = Level(3);
+}
+
+impl Serialize for Consistency {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (number, word) = match self {
+            Self::Application if serializer.is_human_readable() || level::admits(Self::APPLICATION_SINCE) => {
+                (2, "application")
+            }
+            // For an older agent: such a point is crash-consistent as well.
+            Self::Crash | Self::Application => (0, "crash"),
+            Self::Off => (1, "off"),
+        };
+        serializer.serialize_unit_variant("Consistency", number, word)
+    }
 }
 
 /// Whether a point can be restored.

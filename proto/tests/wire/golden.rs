@@ -23,9 +23,11 @@ use landfall_proto::message::data::{
     ChangeSet, Content, CopyAnswer, CopyListing, CopyRequest, DataAnswer, DataRequest, Extent, Hello, Packed, Staged,
     Tip, Welcome,
 };
+use landfall_proto::message::index::{IndexAnswer, IndexPart, IndexRequest};
 use landfall_proto::message::join::{self, Ask, Invitation, JoinAnswer, JoinRequest};
 use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
+use landfall_proto::message::reading::{DiskReading, GuestFreeze, Note, ReadingFigures};
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
     DepartureState, DiskSpec, FailoverKind, FailoverStep, Family, Found, Frequency, HandOff, Handover, Joiner, Launch,
@@ -674,6 +676,13 @@ fn control_requests() {
         ControlRequest::Files(Form, vm()),
         ControlRequest::Stored(Form, Some(vm())),
         ControlRequest::VmsAfter(Form, Some(vm())),
+        ControlRequest::Notes(Form, Some(vm())),
+        ControlRequest::Index(Form, vm(), IndexRequest::Roots(Root([1; 32]))),
+        ControlRequest::Index(
+            Form,
+            vm(),
+            IndexRequest::Regions { disk: "vda".parse().unwrap(), root: Root([2; 32]), first: 3 },
+        ),
     ];
     check_all("control_request", &requests);
 }
@@ -733,7 +742,37 @@ fn control_answers() {
         ControlAnswer::Stored(Form, stored_files(), true),
         ControlAnswer::VmsAfter(Form, vec![local_vm()], true),
     ];
-    check_all("control_answer", &answers);
+    check_all("control_answer", &[&answers[..], &answers_of_level_3()].concat());
+}
+
+fn answers_of_level_3() -> Vec<ControlAnswer> {
+    let note = Note { vm: vm(), code: "stays_behind".into(), message: "a device".into(), remedy: "add one".into() };
+    vec![
+        ControlAnswer::Notes(Form, vec![note]),
+        ControlAnswer::Index(Form, IndexAnswer::Roots(vec![("vda".parse().unwrap(), Root([2; 32]))])),
+        ControlAnswer::Index(Form, IndexAnswer::Regions(IndexPart { holes: vec![[3; 32]], blocks: vec![4; 32] })),
+    ]
+}
+
+#[test]
+fn an_older_agent_gets_figures_without_what_level_3_has_added() {
+    let with = |consistency, reading| SenderFigures {
+        acknowledged: Some(Point { consistency, ..point() }),
+        reading: Since(reading),
+        ..SenderFigures::default()
+    };
+    let reading = ReadingFigures {
+        disks: vec![DiskReading { target: "vda".parse().unwrap(), tracked: true, read_bytes: 65_536 }],
+        read_whole: Some(Compared { code: "tracking_lost".into(), message: "a crash".into(), at: UnixMillis(1) }),
+        guest_freezes: vec![GuestFreeze { at: UnixMillis(2), micros: 3, failure: Some("no agent".into()) }],
+        application_overdue: Some("no agent".into()),
+        left_out: Some(Refusal::not_found("disk", "vdb")),
+    };
+    let new = with(Consistency::Application, reading);
+    let older: SenderFigures = codec::decode(&codec::encode_answer(&new, Level(2)).unwrap()).unwrap();
+    assert_eq!(older, with(Consistency::Crash, ReadingFigures::default()));
+    assert_eq!(codec::level_of(&codec::encode(&Consistency::Application).unwrap()), Level(3));
+    check("sender_figures", &[new]);
 }
 
 fn local_vm() -> LocalVm {
@@ -831,6 +870,7 @@ fn figures() -> Figures {
         compared: Some(Compared { code: "asked".into(), message: "an operator asked".into(), at: UnixMillis(18) }),
         clock_skew_ms: Some(-19),
         limited_to_kbit: Some(5000),
+        reading: Since::default(),
     };
     Figures {
         holder: Some(holder),

@@ -63,7 +63,11 @@ pub struct Declaration {
 impl Declaration {
     /// The level since which every node knows this setting.
     pub fn since(&self) -> Level {
-        if self.key == TIME_ZONE { Level(2) } else { Level::FIRST }
+        match self.key {
+            TIME_ZONE => Level(2),
+            "application_points" => Level(3),
+            _ => Level::FIRST,
+        }
     }
 
     /// Refuses `text` as a value of this setting.
@@ -226,6 +230,16 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How far apart the older recovery points of a replica are (`vm enable --recovery-points`). The newest \
                 point is always the last acknowledged change set. What changed between two older points is part of \
                 the later one. Set it at the replicas' cluster.",
+    },
+    Declaration {
+        key: "application_points",
+        kind: Kind::Count { least: 0, most: 12 },
+        default: Some("0"),
+        hyper_v: "VSSSnapshotFrequencyHour",
+        prose: "The hours between two application-consistent recovery points of a libvirt VM; 0 turns them off. For \
+                such a point QEMU's guest agent flushes and freezes the guest's file systems for a moment. It stays \
+                among the older points, so only VMs with `--recovery-points` above 0 get one. Set it at the VMs' own \
+                cluster. Both clusters need level 3.",
     },
     Declaration {
         key: "scrub_interval",

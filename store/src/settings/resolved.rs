@@ -57,6 +57,8 @@ pub struct Settings {
     pub copies: usize,
     /// How far apart older points are.
     pub point_interval: Duration,
+    /// How far apart application-consistent points are; `None` if there are none.
+    pub application_points: Option<Duration>,
     /// How long a point goes unread.
     pub scrub_interval: Duration,
     /// How fast points are read back, in bytes a second; `None` is not at all.
@@ -97,6 +99,8 @@ impl Settings {
             apply_vm_limit: Some(count("apply_vm_limit")).filter(|limit| *limit > 0),
             copies: count("copies").max(1),
             point_interval: span("point_interval"),
+            application_points: Some(Duration::from_secs(count("application_points") as u64 * 3600))
+                .filter(|every| !every.is_zero()),
             scrub_interval: span("scrub_interval"),
             scrub_rate: Some(count("scrub_rate") as u64 * MIB).filter(|rate| *rate > 0),
             placement: Placement::Random,

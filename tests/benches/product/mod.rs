@@ -9,6 +9,7 @@ mod crowd;
 mod idle;
 mod image;
 mod journal;
+mod libvirt;
 mod limits;
 mod lines;
 mod locate;
@@ -33,7 +34,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
-const PARTS: [Part; 16] = [
+const PARTS: [Part; 19] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -50,6 +51,9 @@ const PARTS: [Part; 16] = [
     ("lines", |_, table| table.extend(lines::rows())),
     ("crowd", |_, table| table.extend(crowd::rows())),
     ("many", |_, table| table.extend(many::rows())),
+    ("libvirt_cycles", |_, table| table.extend(libvirt::cycles_by_size())),
+    ("libvirt_guest", |_, table| table.extend(libvirt::guest())),
+    ("libvirt_host", |_, table| table.extend(libvirt::full_host())),
 ];
 
 /// The parts' names.

@@ -25,6 +25,7 @@ mod rounds;
 pub mod sim;
 mod skip;
 pub mod table;
+pub mod volume;
 pub mod wgl;
 
 pub use rounds::rounds;

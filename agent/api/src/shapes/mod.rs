@@ -23,6 +23,7 @@ pub mod operations;
 pub mod peer;
 pub mod places;
 pub mod point;
+pub mod reading;
 pub mod recovery_points;
 pub mod seed;
 pub mod settings;

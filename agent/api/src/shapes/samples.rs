@@ -249,6 +249,7 @@ pub fn vm_detail() -> VmDetail {
         starts_at: None,
         bandwidth_limit: Some(name("08:00-18:00=5, else=unlimited")),
         limited_to_kbit: Some(5000),
+        reading: Some(reading()),
         excluded_disks: vec![name("vdb")],
         compared: Some(Comparison {
             code: "new_sender".to_owned(),

@@ -195,7 +195,7 @@ fn vm_row() -> Value {
 }
 
 #[test]
-fn vms_and_points() {
+fn vms() {
     golden(&samples::vm_status(), &vm_row());
     let more = json!({
         "vm_state": "stopped", "frequency_seconds": 30, "testing_interval_ms": 200, "recovery_points": 4,
@@ -222,6 +222,10 @@ fn vms_and_points() {
         },
         "tested_at": null, "paused_since": null, "starts_at": null, "excluded_disks": ["vdb"],
         "bandwidth_limit": "08:00-18:00=5, else=unlimited", "limited_to_kbit": 5000,
+        "reading": {
+            "disks": [{"target": "vda", "tracked": true, "read_bytes": 1_048_576}], "read_whole": null,
+            "guest_freezes": [{"at": "2025-11-22T18:42:41.250Z", "micros": 210_000, "failure": null}],
+        },
         "compared": {
             "code": "new_sender", "message": "this node has not sent the VM before", "at": "2025-11-22T18:42:41.250Z",
         },
@@ -235,6 +239,10 @@ fn vms_and_points() {
     });
     golden(&samples::vm_detail(), &merged(merged(vm_row(), more), places));
     golden(&samples::location(), &json!({"uuid": samples::VM, "node": "r2", "address": "10.0.0.12:7444", "epoch": 31}));
+}
+
+#[test]
+fn points() {
     golden(
         &samples::point(),
         &json!({

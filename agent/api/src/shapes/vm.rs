@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, NodeName, SenderEpoch, StorageName, TrustGroup, VmId};
-use landfall_proto::message::control::{Compared, Consistency, Point};
+use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::model::{Adapter, Bandwidth, Frequency};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
 use crate::shapes::places::{NodePath, SilentNode};
+pub use crate::shapes::reading::{Comparison, Reading};
 pub use crate::shapes::recovery_points::RecoveryPoints;
 pub use crate::shapes::statistics::ReplicationStatistics;
 use crate::shapes::{Utc, WaitSeconds};
@@ -272,6 +273,9 @@ pub struct VmDetail {
     pub excluded_disks: Vec<DiskTarget>,
     /// The last comparison of both sides by the present sender, and why.
     pub compared: Option<Comparison>,
+    /// At the primary: how its disks and its guest are read.
+    #[serde(default)]
+    pub reading: Option<Reading>,
     /// Nodes that claim to run it while another has not released it.
     pub rivals: Vec<NodeName>,
     /// Why each other node was not taken when the replica was last placed, as far as it is still known.
@@ -308,24 +312,6 @@ pub struct PointMark {
 impl From<&Point> for PointMark {
     fn from(point: &Point) -> Self {
         Self { point: point.sequence, taken_at: point.taken_at.into() }
-    }
-}
-
-/// A comparison of both sides.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Comparison {
-    /// Why: `asked`, `new_sender`, `sent_elsewhere`, `unfinished`, `doubted`, `reshaped`, `new_home`,
-    /// `index_lost` or `diverged`.
-    pub code: String,
-    /// Why, a sentence.
-    pub message: String,
-    /// When it began, by the sender's clock.
-    pub at: Utc,
-}
-
-impl From<Compared> for Comparison {
-    fn from(compared: Compared) -> Self {
-        Self { code: compared.code, message: compared.message, at: compared.at.into() }
     }
 }
 
@@ -391,6 +377,9 @@ pub struct VmEnable {
     /// Takes the replica over that another cluster has of a VM with this UUID, because the VM has moved here.
     #[serde(default)]
     pub take_over: bool,
+    /// Accepts large raw disks of a libvirt VM, which are read whole for each point. Needs a frequency of 900.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub untracked: bool,
     /// Wait until the first complete point is acknowledged.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,

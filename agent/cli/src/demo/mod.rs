@@ -8,6 +8,7 @@
 //! it waits, by signals to processes, and by moving a folder. Each step verifies what it prints. The first wrong result
 //! ends the demo and is printed.
 
+mod libvirt;
 mod node;
 mod nodes;
 mod output;
@@ -43,10 +44,18 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
     // Before anything is started, so that a signal never leaves processes or files behind.
     let stop = stop_signal()?;
     let scale = Scale::of(asked);
-    let nodes = Nodes::create(&scale)?;
-    let scenario = Scenario::new(Output::open(), nodes, scale)?;
+    let (scenario, lab) = match asked.libvirt {
+        true => libvirt::prepare(scale).await.map(|(scenario, lab)| (scenario, Some(lab)))?,
+        false => (Scenario::new(Output::open(), Nodes::create(&scale)?, scale)?, None),
+    };
+    let story = async {
+        match &lab {
+            Some(lab) => lab.run(&scenario).await,
+            None => steps::run(&scenario).await,
+        }
+    };
     let outcome = tokio::select! {
-        outcome = steps::run(&scenario) => outcome,
+        outcome = story => outcome,
         () = stop => Err(Refusal::new(Class::Failed, "interrupted", "the demo was interrupted by a signal")),
     };
     if let Err(refusal) = &outcome {
@@ -55,6 +64,7 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
             scenario.nodes.print_logs(&scenario.output);
         }
     }
+    drop(lab);
     let removed = scenario.nodes.remove();
     if removed.is_ok() {
         scenario.output.close(outcome.is_ok());

@@ -39,6 +39,8 @@ pub struct Part {
     pub interval_ms: Option<u64>,
     /// Whether it does not notify primaries when a replica moves.
     pub drop_moved_notices: bool,
+    /// Its address, and the words that run a command there, if it has a host with libvirt.
+    pub host: Option<(String, Vec<String>)>,
 }
 
 /// A node.
@@ -48,6 +50,7 @@ pub struct Node {
     pub name: String,
     folder: PathBuf,
     program: PathBuf,
+    entrance: Vec<String>,
     mark: String,
     client: Client,
     agent: Mutex<Option<Child>>,
@@ -66,6 +69,7 @@ impl Node {
         let node = Self {
             name: name.to_owned(),
             program: program.to_owned(),
+            entrance: part.host.clone().unwrap_or_default().1,
             mark: parent.to_string_lossy().into_owned(),
             client: Client::new(folder.join("landfall.sock")),
             folder,
@@ -82,12 +86,14 @@ impl Node {
     fn text(&self, part: &Part, (control, data): (u16, u16)) -> String {
         let place = |name: &str| toml::Value::from(self.folder.join(name).to_string_lossy().as_ref()).to_string();
         let mut text = format!("node = \"{}\"\ndata_dir = {}\n", self.name, place("data"));
-        text += &format!("listen = \"127.0.0.1:{control}\"\ndata_listen = \"127.0.0.1:{data}\"\n");
+        let (address, kind) =
+            part.host.as_ref().map_or(("127.0.0.1", "directory"), |(address, _)| (address, "libvirt"));
+        text += &format!("listen = \"{address}:{control}\"\ndata_listen = \"{address}:{data}\"\n");
         text += &format!("socket = {}\n", place("landfall.sock"));
         if part.witness {
             return text + "witness = true\n";
         }
-        text += &format!("[vm_service]\nkind = \"directory\"\npath = {}\n", place("vms"));
+        text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", place("vms"));
         text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", place("replicas"));
         // The demo is shorter than an hour: every change set becomes a point.
         text += "[testing]\npoint_interval_ms = 0\n";
@@ -137,7 +143,9 @@ impl Node {
     pub fn start(&self) -> Result<(), Refusal> {
         let log = self.folder.join("agent.log");
         let open = || File::options().create(true).append(true).open(&log).map_err(|error| io(&log, &error));
-        let mut command = std::process::Command::new(&self.program);
+        let words: Vec<&Path> = self.entrance.iter().map(Path::new).chain([self.program.as_path()]).collect();
+        let mut command = std::process::Command::new(words[0]);
+        command.args(&words[1..]);
         command.arg("agent").arg("--config").arg(self.file()).env(MARK, &self.mark);
         command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
         // Not in the terminal's group: a Ctrl-C there ends the demo, which then ends the agents.

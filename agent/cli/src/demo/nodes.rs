@@ -25,13 +25,24 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Makes the folder, and in it a folder and a file for each node. Starts nothing.
-    pub fn create(scale: &Scale) -> Result<Self, Refusal> {
+    /// Makes the folder, without nodes.
+    pub fn none() -> Result<Self, Refusal> {
         let id = uuid::Uuid::new_v4().simple().to_string();
         let folder = std::env::temp_dir().join(format!("landfall-demo-{}", &id[..8]));
         fs::DirBuilder::new().mode(0o700).create(&folder).map_err(|error| io(&folder, &error))?;
-        let mut nodes = Self { processes: Processes::of(&folder), nodes: BTreeMap::new(), folder };
+        Ok(Self { processes: Processes::of(&folder), nodes: BTreeMap::new(), folder })
+    }
+
+    /// Makes the folder and the file of one more node.
+    pub fn add(&mut self, name: &str, part: &Part, ports: (u16, u16)) -> Result<(), Refusal> {
         let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
+        self.nodes.insert(name.to_owned(), Node::create(&self.folder, &program, name, part, ports)?);
+        Ok(())
+    }
+
+    /// Makes the folder, and in it a folder and a file for each node. Starts nothing.
+    pub fn create(scale: &Scale) -> Result<Self, Refusal> {
+        let mut nodes = Self::none()?;
         let sends = Part { interval_ms: Some(scale.interval_ms), ..Part::default() };
         let parts = [
             ("p1", sends.clone()),
@@ -44,8 +55,7 @@ impl Nodes {
             ("rw", Part { witness: true, ..Part::default() }),
         ];
         for ((name, part), ports) in parts.iter().zip(free_ports(parts.len())?) {
-            let node = Node::create(&nodes.folder, &program, name, part, ports)?;
-            nodes.nodes.insert((*name).to_owned(), node);
+            nodes.add(name, part, ports)?;
         }
         Ok(nodes)
     }

@@ -218,10 +218,7 @@ pub fn disk_digest(image: &Image) -> Result<[u8; 32], Refusal> {
 pub fn qemu_img_compare(qcow2: &Path, image: &Image) -> Result<Option<()>, Refusal> {
     let mut compare = Command::new("qemu-img");
     // Shared: the agent that receives the replica has it open.
-    let format = match image.format {
-        ImageFormat::Raw => "raw",
-        ImageFormat::Qcow2 => "qcow2",
-    };
+    let format = image.format.word();
     compare.args(["compare", "-U", "-f", "qcow2", "-F", format]).arg(qcow2).arg(&image.path).stdin(Stdio::null());
     match compare.output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

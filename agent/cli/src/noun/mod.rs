@@ -16,3 +16,4 @@ pub(super) mod settings;
 pub(super) mod storage;
 pub(super) mod token;
 pub(super) mod vm;
+mod vm_text;

@@ -6,15 +6,12 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis};
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use crate::amount::{Start, Waiting, bytes, duration, query, seconds};
+use crate::amount::{Start, Waiting, duration, query};
 use crate::session::{Ended, Session};
-use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::vm::{
-    DiskStatus, Health, PointMark, RecoveryPoints, ReplicationStatistics, VmDetail, VmEnable, VmLocation, VmMove,
-    VmSelector, VmStatus, replication_target,
+    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmSelector, VmStatus, replication_target,
 };
 use landfall_api::shapes::vm_set::VmSet;
 
@@ -43,6 +40,7 @@ pub(crate) enum Verb {
         /// The time between change sets: 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: 300. Example:
         /// --frequency 30
         #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
+        #[arg(default_value_if("untracked", "true", "900"))]
         frequency: Frequency,
         /// How many older recovery points to keep besides the newest, 0 to 24. Default: 0. Example: --recovery-points 4
         #[arg(long, value_name = "COUNT", default_value = "0", hide_default_value = true, value_parser = points)]
@@ -63,6 +61,10 @@ pub(crate) enum Verb {
         /// other one may no longer send. Default: off.
         #[arg(long)]
         take_over: bool,
+        /// Accepts raw disks of a libvirt VM above 8 GiB. They are read whole every 900 seconds, and the VM cannot migrate
+        /// meanwhile. Default: off.
+        #[arg(long)]
+        untracked: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
@@ -168,12 +170,21 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
         Verb::Show { vm } => session.read::<VmDetail>(&at(vm, &[])).await,
         Verb::Locate { vm } => session.read::<VmLocation>(&at(vm, &["location"])).await,
-        Verb::Enable { vm, to, frequency, recovery_points, start, limit, exclude, take_over, waiting } => {
+        Verb::Enable { vm, to, frequency, recovery_points, start, limit, exclude, take_over, untracked, waiting } => {
             let wait = waiting.or(ENABLE_WAIT_SECONDS);
             let (frequency_seconds, start_at) = (frequency, start.map(|start| start.at(now())));
             let wait_seconds = wait;
-            let request =
-                VmEnable { to, frequency_seconds, recovery_points, start_at, limit, exclude, take_over, wait_seconds };
+            let request = VmEnable {
+                to,
+                frequency_seconds,
+                recovery_points,
+                start_at,
+                limit,
+                exclude,
+                take_over,
+                untracked,
+                wait_seconds,
+            };
             let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
             let answer = session.ask(Method::PUT, &path, Some(&request), wait, doing).await?;
             session.print::<VmDetail>(&answer)
@@ -217,191 +228,4 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 async fn change(session: &mut Session<'_>, method: Method, path: &str, doing: &str) -> Result<(), Ended> {
     let answer = session.ask(method, path, None::<&()>, None, doing).await?;
     session.print::<VmDetail>(&answer)
-}
-
-impl ToText for VmDisabled {
-    fn text(&self) -> String {
-        let uuid = self.uuid;
-        let ended = format!(
-            "Replication of {} ({uuid}) has ended.\nThe nodes that kept the replica still have its files: `landfall \
-             storage list` shows them, and `landfall storage remove {uuid}` removes them there.\n",
-            printable(&self.name)
-        );
-        let Some(why) = &self.replica_left else { return ended };
-        let then = match self.ends_by_itself {
-            true => "It ends replication automatically once it answers. To end it immediately, run there",
-            false => "To end replication there, too, run there",
-        };
-        // Printed as data, so that a script's log also shows that replication has not ended on the other side.
-        ended
-            + &format!(
-                "The replica's cluster still has the replica: {}. {then}: landfall vm disable {uuid}\n",
-                printable(why)
-            )
-    }
-}
-
-impl ToText for VmLocation {
-    fn text(&self) -> String {
-        Facts::default()
-            .fact("uuid", self.uuid)
-            .fact("node", &self.node)
-            .fact("address", self.address)
-            .fact("epoch", self.epoch)
-            .text()
-    }
-}
-
-impl ToText for VmStatus {
-    fn text(&self) -> String {
-        facts(self).text()
-    }
-}
-
-impl ToText for Vec<VmStatus> {
-    fn text(&self) -> String {
-        let mut table =
-            Table::new(["NAME", "ROLE", "STATE", "HEALTH", "PRIMARY", "REPLICA", "IN SYNC", "LAG", "RPO", "UUID"]);
-        for vm in self {
-            table.row([
-                vm.name.clone(),
-                word(&vm.role),
-                word(&vm.state),
-                if is_faulty(vm) { "faulty".to_owned() } else { word(&vm.health) },
-                or_dash(vm.primary_host.as_ref()),
-                or_dash(vm.replica_host.as_ref()),
-                joined(&vm.in_sync),
-                or_dash(vm.lag_seconds.map(seconds)),
-                or_dash(vm.recoverable_rpo_seconds.map(seconds)),
-                vm.uuid.to_string(),
-            ]);
-        }
-        table.text()
-    }
-}
-
-fn disk(disk: &DiskStatus) -> String {
-    let path = disk.path.as_ref().map_or_else(String::new, |path| format!(" {}", path.display()));
-    let node = disk.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
-    format!("{} {}{path}{node}", disk.target, bytes(disk.bytes))
-}
-
-/// Whether a fault was reported among the reasons of the VM's health.
-fn is_reason(fault: &ErrorBody, vm: &VmStatus) -> bool {
-    vm.health_details.iter().any(|reason| reason.message == fault.message)
-}
-
-fn mark(mark: PointMark) -> String {
-    format!("{} of {}", mark.point, mark.taken_at)
-}
-
-fn statistics(counted: &ReplicationStatistics) -> [String; 4] {
-    let average = |value: Option<u64>| value.unwrap_or_default();
-    [
-        format!("{} until {}", counted.since, counted.until),
-        format!(
-            "{} cycles, {} missed, {} failures, {} of them network failures",
-            counted.cycles, counted.missed, counted.failures, counted.network_failures
-        ),
-        format!(
-            "sent {}, at most {}, on average {}",
-            bytes(counted.sent_bytes),
-            bytes(counted.sent_bytes_max),
-            bytes(average(counted.sent_bytes_average))
-        ),
-        format!("latency at most {} ms, on average {} ms", counted.latency_max_ms, average(counted.latency_average_ms)),
-    ]
-}
-
-/// Whether it is not replicated and could not be, because its description or a disk is broken.
-fn is_faulty(vm: &VmStatus) -> bool {
-    vm.health == Health::NotApplicable && vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
-}
-
-/// The reasons of a VM's health, each with what mends it, or with the command to try first.
-fn reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
-    for reason in &vm.health_details {
-        facts = match &reason.remedy {
-            Some(remedy) => facts.fact("reason", &reason.message).fact("remedy", remedy),
-            None => facts.fact("reason", format!("{}: {}", reason.message, reason.command)),
-        };
-    }
-    facts
-}
-
-fn facts(vm: &VmStatus) -> Facts {
-    let facts = Facts::default()
-        .fact("name", &vm.name)
-        .fact("uuid", vm.uuid)
-        .fact("role", word(&vm.role))
-        .fact("state", word(&vm.state))
-        .fact("health", if is_faulty(vm) { "faulty".to_owned() } else { word(&vm.health) });
-    reasons(facts, vm)
-        .fact("connection point", or_dash(vm.connection_point.as_ref()))
-        .fact("primary host", or_dash(vm.primary_host.as_ref()))
-        .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))
-        .fact("replica host", or_dash(vm.replica_host.as_ref()))
-        .fact("in sync", joined(&vm.in_sync))
-        .fact("epoch", or_dash(vm.epoch))
-        .fact("last point", or_dash(vm.last_point_at))
-        .fact("consistency", or_dash(vm.consistency.map(|consistency| word(&consistency))))
-        .fact("lag", or_dash(vm.lag_seconds.map(seconds)))
-        .fact("recoverable rpo", or_dash(vm.recoverable_rpo_seconds.map(seconds)))
-        .fact("sent", bytes(vm.sent_bytes))
-        .fact("on the wire", bytes(vm.wire_bytes))
-}
-
-impl ToText for VmDetail {
-    fn text(&self) -> String {
-        let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
-        let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
-        facts(&self.status)
-            .fact("vm", or_dash(self.vm_state.map(|state| word(&state))))
-            .fact("frequency", or_dash(interval))
-            .each("testing interval", self.testing_interval_ms.map(|interval| format!("{interval} ms")))
-            .fact("recovery points", or_dash(self.recovery_points))
-            .fact("storage", or_dash(self.storage.as_ref()))
-            .fact("trust group", or_dash(self.trust_group.as_ref()))
-            .fact("sender epoch", or_dash(self.sender_epoch))
-            .each("disk", self.disks.iter().map(disk))
-            .each("replica's files", &self.replica_folders)
-            .each("note", &self.notes)
-            .each("stale disk", self.stale_images.iter().map(|image| format!("{image}: nothing uses it")))
-            .each("files unknown at", &self.silent_nodes)
-            .each(
-                "adapter",
-                self.adapters.iter().map(|adapter| format!("{} {} {}", adapter.name, word(&adapter.kind), adapter.mac)),
-            )
-            .fact("activity", or_dash(self.activity.as_ref()))
-            .fact("frozen by", or_dash(self.freeze.as_ref()))
-            .fact("frozen for", or_dash(frozen))
-            .fact("changes from", or_dash(self.source.as_ref()))
-            .each("compared", self.compared.iter().map(|compared| format!("{}: {}", compared.at, compared.message)))
-            .each("last test failover", self.tested_at)
-            .each("paused since", self.paused_since)
-            .each("initial copy starts", self.starts_at)
-            .each("limit", self.bandwidth_limit.iter().map(|limit| format!("{limit} Mbit/s")))
-            .each(
-                "limited now to",
-                self.limited_to_kbit.map(|kbit| format!("{}.{:03} Mbit/s", kbit / 1000, kbit % 1000)),
-            )
-            .each("excluded disk", &self.excluded_disks)
-            .each("sent point", self.sent_point.map(mark))
-            .each("durable point", self.durable_point.map(mark))
-            .each("verified point", self.verified_point.map(mark))
-            .each("pending", self.pending_bytes.map(bytes))
-            .each("clock skew", self.clock_skew_ms.map(|skew| format!("{skew} ms")))
-            .each("statistics", self.statistics.iter().flat_map(statistics))
-            .fact("missed cycles", or_dash(self.missed_cycles))
-            .each(
-                "fault",
-                self.fault.iter().filter(|fault| !is_reason(fault, &self.status)).map(|fault| &fault.message),
-            )
-            .each("moving to", &self.moving_to)
-            .each("copies wanted", self.copies_wanted)
-            .each("copying to", &self.copying_to)
-            .each("rival", &self.rivals)
-            .each("passed over", self.passed_over.iter().map(|passed| format!("{}: {}", passed.node, passed.reason)))
-            .text()
-    }
 }

@@ -139,6 +139,12 @@ pub fn is_qcow2(path: &Path) -> Result<bool, Refusal> {
     }
 }
 
+/// Whether the qcow2 image at `path` keeps its data in another file or on a device. Blocks.
+pub(super) fn has_data_file(path: &Path) -> bool {
+    let header = File::open(path).ok().and_then(|file| read(&file, path, 0, HEADER_V3 as usize).ok());
+    header.is_some_and(|header| header[..4] == MAGIC && be32(&header, 4) == 3 && be64(&header, 72) & EXTERNAL_DATA != 0)
+}
+
 /// Reads and checks one file. Refuses what is no qcow2 image, is truncated, or cannot be read faithfully. Blocks.
 pub fn inspect(path: &Path) -> Result<Layer, Refusal> {
     let file = File::open(path).map_err(|error| fault("open", path, &error))?;

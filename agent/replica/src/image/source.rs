@@ -19,6 +19,7 @@ use super::file::{Image, ImageFormat};
 pub use super::layers::Layers;
 use super::layers::raw_run;
 use super::nbd::{self, Export, Nbd};
+use super::qemu::{self, Server};
 use super::skip::FileStamp;
 use super::tree;
 
@@ -52,6 +53,7 @@ enum Form {
     Raw { file: File, sparse: bool },
     Qcow2(Box<Layers>),
     View(Box<Nbd>),
+    Served { view: Box<Nbd>, _server: Server },
 }
 
 impl Source {
@@ -59,7 +61,7 @@ impl Source {
     pub fn open(image: &Image) -> Result<Self, Refusal> {
         tree::check_size(&image.target, image.bytes)?;
         let form = match image.format {
-            ImageFormat::Raw => open_raw(&image.path, image.bytes)?,
+            format if qemu::is_needed(&image.path, format) => return Self::served(image),
             ImageFormat::Qcow2 => {
                 let layers = Layers::open(&image.path)?;
                 if layers.bytes() != image.bytes {
@@ -67,8 +69,25 @@ impl Source {
                 }
                 Form::Qcow2(Box::new(layers))
             }
+            _ => open_raw(&image.path, image.bytes)?,
         };
         Ok(Self { path: image.path.clone(), bytes: image.bytes, form })
+    }
+
+    /// As [`Source::open`], for a VM that is kept off: its qcow2 image may stand in front of a volume.
+    pub fn open_at_rest(image: &Image) -> Result<Self, Refusal> {
+        match image.format {
+            ImageFormat::Qcow2 if super::qcow2::has_data_file(&image.path) => Self::served(image),
+            _ => Self::open(image),
+        }
+    }
+
+    fn served(image: &Image) -> Result<Self, Refusal> {
+        let (view, _server) = Server::open(image)?;
+        if view.bytes() != image.bytes {
+            return Err(resized(&image.path, view.bytes(), image.bytes));
+        }
+        Ok(Self { path: image.path.clone(), bytes: image.bytes, form: Form::Served { view: Box::new(view), _server } })
     }
 
     /// Opens what an NBD server shows as a disk of `bytes`.
@@ -85,7 +104,7 @@ impl Source {
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
         match &self.form {
             Form::View(view) => view.changed(),
-            Form::Raw { .. } | Form::Qcow2(_) => Ok(None),
+            Form::Raw { .. } | Form::Qcow2(_) | Form::Served { .. } => Ok(None),
         }
     }
 
@@ -136,14 +155,14 @@ impl Readable for Source {
             Form::Raw { file, sparse: true } => raw_run(file, &self.path, offset, max),
             Form::Raw { sparse: false, .. } => Ok(Run { hole: false, length: max }),
             Form::Qcow2(layers) => layers.run_at(offset, max),
-            Form::View(view) => view.run_at(offset, max),
+            Form::View(view) | Form::Served { view, .. } => view.run_at(offset, max),
         }
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         match &self.form {
             Form::Qcow2(layers) => layers.read_at(offset, buffer),
-            Form::View(view) => view.read_at(offset, buffer),
+            Form::View(view) | Form::Served { view, .. } => view.read_at(offset, buffer),
             Form::Raw { file, .. } => file.read_exact_at(buffer, offset).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => resized(&self.path, offset, self.bytes),
                 _ => fault("read", &self.path, &error),

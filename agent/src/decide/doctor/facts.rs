@@ -12,6 +12,7 @@ use crate::decide::rollback::Loss;
 use crate::decide::rotation_findings::RotationFact;
 use crate::decide::storage_name::Named;
 use crate::decide::twins::Twin;
+use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::doctor::Level as Severity;
 use landfall_api::shapes::vm::HealthDetail;
 
@@ -34,6 +35,8 @@ pub struct Facts {
     pub peers: Vec<(Fqdn, UnixMillis)>,
     /// VMs: name, and why each is not well.
     pub vms: Vec<(String, Vec<HealthDetail>)>,
+    /// What the VM services have found.
+    pub noted: Vec<Finding>,
     /// Adapters with static addresses and none for a failover: VM, adapter, family.
     pub left_static: Vec<(String, String, Family)>,
     /// The rotation of the CA that is under way.

@@ -13,14 +13,14 @@ use super::http::Socket;
 use super::wire;
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
-    FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Thawed, VmReport, VmService,
+    FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Thawed, VmReport, VmService,
 };
 
 /// How long answers from memory may take.
 const LOOK_WAIT: Duration = Duration::from_secs(2);
 /// How long a durable write may take.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
-/// How long a VM may take to start or to end: the service's own limits, with room.
+/// How long a VM may take to start: the service's own limits, with room.
 const RUN_WAIT: Duration = Duration::from_secs(30);
 /// How long a freeze may take: it first syncs what the VM has written.
 const FREEZE_WAIT: Duration = Duration::from_secs(60);
@@ -95,7 +95,7 @@ impl VmService for Remote {
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NOTHING, RUN_WAIT).await
+        self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NOTHING, STOP_DEADLINE).await
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
@@ -139,6 +139,13 @@ impl VmService for Remote {
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let route = wire::THAW.replace("{freeze}", &freeze.0.to_string());
         self.socket.call(Method::POST, &route, Some(&wire::ThawBody { mark, keep }), FREEZE_WAIT).await
+    }
+
+    async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
+        match self.socket.call(Method::DELETE, &vm_route(wire::MARKS, vm), NOTHING, FREEZE_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(()),
+            answer => answer,
+        }
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {

@@ -75,6 +75,7 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::STOP, post(stop))
         .route(wire::CAN_RUN, post(can_run))
         .route(wire::FORMATS, put(retain_formats))
+        .route(wire::MARKS, delete(forget_marks))
         .route(wire::LOCK, put(lock).delete(unlock))
         .route(wire::ADOPT, post(adopt))
         .route(wire::RETIRE, put(retire))
@@ -158,6 +159,13 @@ async fn retain_formats(State(service): Service, Segment(vm): Segment<String>, b
     let given = vm.parse().and_then(|vm| Ok((vm, body::<Vec<KnownImage>>(&bytes)?)));
     match given {
         Ok((vm, images)) => Answer(service.retain_formats(vm, &images).await),
+        Err(refusal) => Answer(Err(refusal)),
+    }
+}
+
+async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+    match vm.parse() {
+        Ok(vm) => Answer(service.forget_marks(vm).await),
         Err(refusal) => Answer(Err(refusal)),
     }
 }

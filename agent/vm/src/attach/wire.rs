@@ -36,6 +36,8 @@ pub const STOP: &str = "/v1/vms/{vm}/stop";
 pub const LOCK: &str = "/v1/vms/{vm}/lock";
 /// The VM service: PUT of a list of [`KnownImage`](crate::service::KnownImage). An older one lacks the route.
 pub const FORMATS: &str = "/v1/vms/{vm}/formats";
+/// The VM service: DELETE.
+pub const MARKS: &str = "/v1/vms/{vm}/marks";
 /// The VM service: POST.
 pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
 /// The VM service: PUT of a [`PromotionId`](landfall_proto::model::PromotionId).

@@ -1,15 +1,17 @@
-//! What an image file is: raw or qcow2, how large its disk is, and whether it can be replicated.
+//! What an image is: its format, how large its disk is, and whether it can be replicated.
 //!
 //! The format is never taken from what a guest can write: see [`disks`](super::ledger::disks). Nothing but headers is
 //! read.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::qcow2::{self, MAGIC, conversion};
+use landfall_replica::image::qemu;
 
 use super::foreign::{FileId, unusable};
 use super::ledger::Ledger;
@@ -62,29 +64,40 @@ const OTHERS: [(usize, &[u8], &str); 7] = [
 pub(super) fn look(ledger: &Ledger, vm: VmId, disk: &DiskFile) -> Result<(Image, Print), Refusal> {
     let DiskFile { target, path, .. } = disk;
     let (file, metadata) = open(path)?;
+    if !metadata.is_file() {
+        // A volume may have been any guest's: what it begins with says nothing.
+        let format = disk.format.unwrap_or(ImageFormat::Raw);
+        return measure(target, path, format, &file).map(|image| (image, Print::of(&metadata)));
+    }
     let begin = begin(&file, path)?;
     let seems = if begin.starts_with(&MAGIC) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
     if disk.format.is_none() && !ledger.disks.is_known(vm, target) {
         refuse_others(path, &file, &begin, metadata.len())?;
     }
     let format = ledger.disks.format(vm, disk, &metadata, seems)?;
-    measure(target, path, format, &metadata).map(|image| (image, Print::of(&metadata)))
+    measure(target, path, format, &file).map(|image| (image, Print::of(&metadata)))
 }
 
 fn open(path: &Path) -> Result<(File, fs::Metadata), Refusal> {
     let broken = |why: String| unusable(path, &why);
     let file = File::open(path).map_err(|error| broken(error.to_string()))?;
     let metadata = file.metadata().map_err(|error| broken(error.to_string()))?;
-    if !metadata.is_file() {
-        return Err(broken("not a regular file".to_owned()));
+    if !metadata.is_file() && !metadata.file_type().is_block_device() {
+        return Err(broken("not a regular file or a block device".to_owned()));
     }
     Ok((file, metadata))
 }
 
-fn measure(target: &DiskTarget, path: &Path, format: ImageFormat, metadata: &fs::Metadata) -> Result<Image, Refusal> {
+fn measure(target: &DiskTarget, path: &Path, format: ImageFormat, mut file: &File) -> Result<Image, Refusal> {
     let bytes = match format {
-        ImageFormat::Raw => raw_size(metadata.len()).map_err(|why| unusable(path, &why))?,
+        _ if qemu::is_needed(path, format) => qemu::measure(path, format)?,
         ImageFormat::Qcow2 => qcow2_size(path)?,
+        // A block device has no length of its own.
+        _ => file
+            .seek(SeekFrom::End(0))
+            .map_err(|error| error.to_string())
+            .and_then(raw_size)
+            .map_err(|why| unusable(path, &why))?,
     };
     Ok(Image { target: target.clone(), path: path.to_owned(), format, bytes })
 }
@@ -121,7 +134,7 @@ fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
     layers.first().map(|top| top.bytes).ok_or_else(|| unusable(path, "no qcow2 image"))
 }
 
-/// Refuses the image of another hypervisor: taken byte for byte it would be no disk that a guest can use.
+/// Refuses the image of another hypervisor until vm.toml declares it: a guest may have written that onto a raw disk.
 fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<(), Refusal> {
     let is_at = |(at, what, _): &&(usize, &[u8], &str)| begin.get(*at..).is_some_and(|rest| rest.starts_with(what));
     let mut format = OTHERS.iter().find(is_at).map(|(.., format)| *format);
@@ -132,9 +145,10 @@ fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<
         format = Some("vpc");
     }
     let Some(format) = format else { return Ok(()) };
-    let message = format!("image {} has the format {format}; raw and qcow2 can be replicated", path.display());
+    let message = format!("image {} looks like the format {format}, but vm.toml does not declare that", path.display());
     Err(Refusal::new(Class::Refused, "image_unusable", message).field("disk.path").remedy(format!(
-        "{}. If the guest itself has written that onto a raw disk, add format = \"raw\" to this [[disk]] in vm.toml",
+        "add format = \"{format}\" to this [[disk]] in vm.toml, or format = \"raw\" if the guest itself has written that \
+         onto a raw disk; or {}",
         conversion(path, format)
     )))
 }

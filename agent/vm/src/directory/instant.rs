@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::qemu::is_device;
 use rustix::io::Errno;
 
 use super::Inner;
@@ -48,7 +49,8 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
         None => off(inner, freeze, &mut core, &images),
         Some(session) => {
             let files = open_synced(&images)?;
-            let clones = if core.no_reflink { None } else { Some(prepare_clones(&core, freeze, &images)?) };
+            let no_reflink = core.no_reflink || images.iter().any(|image| is_device(&image.path));
+            let clones = if no_reflink { None } else { Some(prepare_clones(&core, freeze, &images)?) };
             if session.is_still() {
                 freeze.found_still(session);
             } else {

@@ -239,7 +239,9 @@ impl Core {
         };
         let is_current = self.travelling.basis.as_ref().is_some_and(|(_, command, _)| *command == self.file.command);
         let command = if is_current { &self.travelling.command } else { &self.file.command };
-        let launch = Launch { command: command.clone(), images };
+        let foreign = self.images.iter().map(|image| image.format).filter(|format| format.is_foreign());
+        let command = foreign.fold(command.clone(), |command, format| naming::as_qcow2(&command, format.word()));
+        let launch = Launch { command, images };
         if launch.fits() { launch } else { Launch::default() }
     }
 

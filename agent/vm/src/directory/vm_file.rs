@@ -249,7 +249,7 @@ fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option
         _ if found.is_none() => section.fault(
             "format",
             &format!("{} is not allowed", quoted(&word)),
-            "use raw or qcow2; `qemu-img convert -O qcow2` converts other images",
+            "use raw, qcow2, vmdk, vhdx, vhd, vdi or qed; `qemu-img convert -O qcow2` converts other images",
         ),
         _ => {}
     }

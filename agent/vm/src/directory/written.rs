@@ -126,8 +126,8 @@ mod tests {
         };
         assert_eq!(formats(EXAMPLE), [None, None], "a name given by a person says nothing");
         assert_eq!(formats(&with("qcow2")), [Some(ImageFormat::Qcow2), None]);
-        let message = parse(&with("vhdx")).1.unwrap().message;
-        assert!(message.contains(":10: disk.format: 'vhdx' is not allowed"), "{message}");
+        let message = parse(&with("dmg")).1.unwrap().message;
+        assert!(message.contains(":10: disk.format: 'dmg' is not allowed"), "{message}");
 
         let image = |target: &str, path: &str| RunImage { target: target.parse().unwrap(), path: path.into() };
         let images = vec![image("vda", "/r/run-1/images/vda.raw"), image("vdb", "/r/run-1/images/vdb.qcow2")];

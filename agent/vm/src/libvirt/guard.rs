@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::fs;
 use std::io::{BufRead, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
@@ -35,8 +36,10 @@ const AGAIN: Duration = Duration::from_millis(500);
 pub(super) enum Armed {
     /// The backup job of a VM, which serves disks on the socket with this name.
     Job(VmId, String),
-    /// A `qemu-nbd` with this number, which serves a disk on the socket with this name.
+    /// A process with this number that has this word among its arguments: a `qemu-nbd` and its socket, or `virsh event`.
     Server(i32, String),
+    /// The frozen file systems of a guest.
+    Frozen(VmId),
 }
 
 impl fmt::Display for Armed {
@@ -44,6 +47,7 @@ impl fmt::Display for Armed {
         match self {
             Self::Job(vm, socket) => write!(f, "job {vm} {socket}"),
             Self::Server(pid, socket) => write!(f, "server {pid} {socket}"),
+            Self::Frozen(vm) => write!(f, "frozen {vm} guest"),
         }
     }
 }
@@ -53,6 +57,7 @@ impl Armed {
         let mut words = text.split(' ');
         match (words.next()?, words.next()?, words.next()?.to_owned()) {
             ("job", vm, socket) => Some(Self::Job(vm.parse().ok()?, socket)),
+            ("frozen", vm, _) => Some(Self::Frozen(vm.parse().ok()?)),
             ("server", pid, socket) => Some(Self::Server(pid.parse().ok()?, socket)),
             _ => None,
         }
@@ -123,6 +128,13 @@ impl Guard {
         }
     }
 
+    /// The `virsh` that begins what is armed. It keeps the pipe open: if it outlives this process, the guard waits for it
+    /// and does not come too early.
+    pub(super) fn awaited(&self, virsh: &Virsh) -> Virsh {
+        let state = locked(&self.state);
+        virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
+    }
+
     /// `open` has ended.
     pub(super) fn disarm(&self, open: &Armed) {
         let State { process, all } = &mut *locked(&self.state);
@@ -188,22 +200,54 @@ fn left_open(input: impl BufRead) -> BTreeSet<Armed> {
     all
 }
 
-async fn end_all(virsh: &Virsh, mut all: BTreeSet<Armed>) {
-    while !all.is_empty() {
-        for open in all.clone() {
-            let ended = match &open {
-                Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
-                Armed::Server(pid, socket) => end_server(*pid, socket),
-            };
-            if ended {
-                eprintln!("the VM service is gone: ended {open}");
-                all.remove(&open);
-            }
+async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
+    let ends = all.iter().map(|open| async move {
+        end(virsh, open).await;
+        // Nobody may read this any more, and the others are still to be ended.
+        _ = writeln!(std::io::stderr(), "the VM service is gone: ended {open}");
+    });
+    futures_util::future::join_all(ends).await;
+}
+
+/// Ends `open`, however long libvirt or the guest do not answer.
+pub(super) async fn end(virsh: &Virsh, open: &Armed) {
+    loop {
+        let ended = match open {
+            Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
+            Armed::Server(pid, socket) => end_server(*pid, socket),
+            Armed::Frozen(vm) => thaw_guest(virsh, *vm).await.err().is_none_or(|failure| is_unfrozen(&failure)),
+        };
+        if ended {
+            return;
         }
-        if !all.is_empty() {
-            sleep(AGAIN).await;
-        }
+        sleep(AGAIN).await;
     }
+}
+
+/// Sends `command` to the agent of a guest. libvirt's default is to wait for ever; that is restored for other programs.
+pub(super) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
+    let id = vm.to_string();
+    let limit = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
+    virsh.run_all(CHANGE, &[&limit("20"), &[command, &id], &limit("-2")]).await.map(drop)
+}
+
+pub(super) async fn thaw_guest(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
+    match ask_guest(virsh, vm, "domfsthaw").await {
+        // libvirt says this of a paused VM as well, which is still frozen when it is resumed.
+        Err(failure) if failure.trouble == Trouble::NotRunning => {
+            let is_off = virsh.run(ASK, &["domid", &vm.to_string()]).await?.trim() == "-";
+            Err(if is_off { failure } else { Failure { trouble: Trouble::Other, ..failure } })
+        }
+        thawed => thawed,
+    }
+}
+
+/// Whether a failure of the guest's agent shows that there is no freeze of ours to end.
+pub(super) fn is_unfrozen(failure: &Failure) -> bool {
+    matches!(
+        failure.trouble,
+        Trouble::GuestAgentAbsent | Trouble::GuestAgentRefuses | Trouble::NoDomain | Trouble::NotRunning
+    )
 }
 
 /// Whether the job of `vm` that there is now serves disks on `socket`. `domjobabort` ends any job, a migration too.

@@ -2,14 +2,19 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::qemu::{self, QEMU_NBD};
+use rustix::fs::{Access, access};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::host::{Host, field};
-use super::off::{QEMU_NBD, missing};
+use super::virsh::Virsh;
+use crate::config::LibvirtConfig;
 
 /// How long libvirt may take to say what it can do: after an update it asks each QEMU of the host.
 const FIRST: Duration = Duration::from_secs(180);
@@ -17,9 +22,37 @@ const FIRST: Duration = Duration::from_secs(180);
 const LIBVIRT_LEAST: (u32, u32) = (8, 0);
 const QEMU_LEAST: (u32, u32) = (6, 2);
 
-/// Refused with what is missing.
-pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
-    let versions = host.virsh.run(FIRST, &["version", "--daemon"]).await?;
+/// Everything that this host lacks for a `libvirt` service, found without changing anything.
+pub async fn missing(config: &LibvirtConfig) -> Vec<Refusal> {
+    let found = [check_libvirt(&Virsh::new(&config.uri)).await, check_qemu_nbd().await, check_hooks()];
+    found.into_iter().filter_map(Result::err).collect()
+}
+
+fn check_hooks() -> Result<(), Refusal> {
+    let hooks = Path::new("/etc/libvirt/hooks/qemu.d");
+    let nearest = hooks.ancestors().find(|folder| folder.exists()).unwrap_or(hooks);
+    access(nearest, Access::WRITE_OK).map_err(|error| {
+        let message = format!("the hook that locks VMs cannot be written below {}: {error}", nearest.display());
+        Refusal::new(Class::Refused, "lock_without_effect", message)
+            .remedy("run this command and the VM service as root")
+    })
+}
+
+/// Has this host's libvirt daemon read its hooks, as `systemctl reload` does. VMs do not notice that.
+pub(super) fn reload_daemon() {
+    for name in ["libvirtd", "virtqemud"] {
+        let pid = fs::read_to_string(format!("/run/{name}.pid")).ok().and_then(|pid| pid.trim().parse::<i32>().ok());
+        let is_daemon =
+            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|found| found.trim() == name);
+        if let Some(pid) = pid.filter(is_daemon).and_then(Pid::from_raw) {
+            tracing::info!("{name} is reloaded, so that it finds the hook that locks VMs");
+            _ = kill_process(pid, Signal::HUP);
+        }
+    }
+}
+
+async fn check_libvirt(virsh: &Virsh) -> Result<(), Refusal> {
+    let versions = virsh.run(FIRST, &["version", "--daemon"]).await?;
     let versions = versions.as_str();
     let qemu = field(versions, "Running hypervisor: QEMU");
     for (what, found, least) in
@@ -27,8 +60,18 @@ pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
     {
         too_old(what, found.unwrap_or_default(), least)?;
     }
+    Ok(())
+}
+
+async fn check_qemu_nbd() -> Result<(), Refusal> {
     let nbd = Command::new(QEMU_NBD).arg("--version").stdin(Stdio::null()).output().await;
-    nbd.map_err(|error| missing(&error))?;
+    nbd.map(drop).map_err(|error| qemu::missing(QEMU_NBD, &error))
+}
+
+/// Refused with what keeps VMs from being read.
+pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
+    check_libvirt(&host.virsh).await?;
+    check_qemu_nbd().await?;
     // libvirt gives this folder to the user as which it runs QEMU.
     let owner = fs::metadata(&host.domains).map(|folder| (folder.uid(), folder.gid()));
     owner.map_or(Ok(()), |owner| host.scratch.check_reachable(owner))

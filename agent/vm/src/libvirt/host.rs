@@ -169,7 +169,11 @@ impl Host {
         marks: &[Recorded],
     ) -> Result<(), Failure> {
         let (id, text) = (vm.to_string(), written(marks));
-        let mut command = vec!["metadata", &id, "--uri", MARKS, "--key", "landfall-marks", "--set", &text];
+        let mut command = vec!["metadata", &id, "--uri", MARKS];
+        match marks {
+            [] => command.push("--remove"),
+            _ => command.extend(["--key", "landfall-marks", "--set", &text]),
+        }
         command.extend(runs.then_some("--live"));
         command.extend(persistent.then_some("--config"));
         self.virsh.run(CHANGE, &command).await.map(drop)

@@ -49,11 +49,11 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
         return Err(refused("disk_transient", "forgets what was written when the VM stops".to_owned())
             .remedy(format!("remove <transient/> from it, or {}", exclude(disk))));
     }
-    let format = match ImageFormat::of_word(&disk.format) {
+    let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
         Some(format) => format,
         None => {
             return Err(refused("disk_format", format!("has the format {}", quoted(&disk.format)))
-                .remedy(qcow2::conversion(path, &disk.format)));
+                .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
         }
     };
     let unusable = |error: io::Error| {
@@ -62,9 +62,6 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
     };
     let mut file = File::open(path).map_err(unusable)?;
     let (bytes, snapshots, encrypted) = match format {
-        ImageFormat::Raw => {
-            (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, disk.encrypted)
-        }
         ImageFormat::Qcow2 => {
             let mut header = [0; HEADER];
             file.read_exact(&mut header).map_err(unusable)?;
@@ -82,6 +79,7 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
             }
             ((word(24) << 32) | word(28), word(60), disk.encrypted || word(32) != 0)
         }
+        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, disk.encrypted),
     };
     if encrypted {
         return Err(refused("disk_encrypted", "is encrypted by QEMU, but its replica would not be".to_owned())
@@ -128,7 +126,9 @@ pub(super) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Op
     for found in scanned {
         bytes += found.image.bytes;
         if bytes > UNTRACKED_MAX {
-            faults.push(untracked(domain, &found.image));
+            let mut refusal = untracked(domain, &found.image);
+            refusal.remedy.get_or_insert_default().push_str("; or accept that: `landfall vm enable ... --untracked`");
+            faults.push(refusal);
         }
     }
     if domain.disks.is_empty() {
@@ -148,10 +148,12 @@ pub(super) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Op
 /// A disk in which QEMU cannot record what is written, and how to change that.
 pub(super) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     let (target, path) = (&image.target, &image.path);
-    let why = format!(
-        "disk '{target}' has a raw image: all of its {} GiB would be read for each recovery point",
-        image.bytes.div_ceil(1 << 30)
-    );
+    let size = if image.bytes < 1 << 30 {
+        format!("{} MiB", image.bytes.div_ceil(1 << 20))
+    } else {
+        format!("{} GiB", image.bytes.div_ceil(1 << 30))
+    };
+    let why = format!("disk '{target}' has a raw image: each recovery point reads all of its {size}");
     let is_device = path.starts_with("/dev");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remedy = if is_device {
@@ -173,7 +175,7 @@ pub(super) fn untracked(domain: &Domain, image: &Image) -> Refusal {
             domain.id
         )
     };
-    Refusal::new(Class::Refused, "untracked_disk", why).field(&format!("disk.{target}")).remedy(remedy)
+    Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
 fn refusal(disk: &Disk, code: &str, why: &str) -> Refusal {

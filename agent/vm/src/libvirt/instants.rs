@@ -11,10 +11,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant as Moment, sleep};
 
 use super::catalog::Catalog;
-use super::host::Host;
+use super::guest::FrozenGuest;
+use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::job::{Begun, Job};
-use super::off::Off;
+use super::off::{Off, Untouched};
 use super::scratch::CHECK_EVERY;
 use super::virsh::{ASK, CHANGE, Failure};
 use crate::directory::HOLD_MAX;
@@ -26,6 +27,8 @@ use crate::vm_path::locked;
 const INSTANTS_MAX: usize = 256;
 /// The most VMs of which it is remembered that they ran out of room.
 const INCIDENTS_MAX: usize = 256;
+/// For how long that is reported: over a weekend.
+const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// The open instants of a host.
 #[derive(Debug)]
@@ -35,7 +38,8 @@ pub(super) struct Instants {
     /// Its VMs.
     pub catalog: Arc<Catalog>,
     open: Mutex<BTreeMap<FreezeId, Entry>>,
-    incidents: Mutex<BTreeMap<VmId, Note>>,
+    incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
+    untouched: Untouched,
 }
 
 #[derive(Debug)]
@@ -56,7 +60,7 @@ enum Held {
 impl Instants {
     /// None yet.
     pub(super) fn new(host: Arc<Host>, catalog: Arc<Catalog>) -> Self {
-        Self { host, catalog, open: Mutex::default(), incidents: Mutex::default() }
+        Self { host, catalog, open: Mutex::default(), incidents: Mutex::default(), untouched: Untouched::default() }
     }
 
     /// Begins an instant that ends after `hold`. With `asked` its disks are read from servers; without, from the images
@@ -152,30 +156,70 @@ impl Instants {
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
         let (held, mut instant, least) = if seen.domain.run.is_some() {
-            if asked.is_none() {
+            let Some(asked) = asked else {
                 let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
                 return Err(Refusal::new(Class::Refused, "vm_runs", message)
                     .field("vm")
                     .remedy("upgrade the agent of this node, which reads running VMs in another way, or stop the VM"));
-            }
+            };
             let least = host.scratch.reserve()?;
-            let Begun { job, views, images } = Job::begin(host, id.0, seen, found, since).await?;
-            let frozen = frozen(images, FreezeMethod::Cloned, Consistency::Crash);
-            (Held::Job(Box::new(job)), Instant::viewed(frozen, views), least)
+            let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
+            let (job, instant) = self.read_running(frozen, seen, found, asked).await?;
+            (Held::Job(Box::new(job)), instant, least)
         } else {
             // What a guest had in its memory is not on its disks.
             let at_rest = !["(saved)", "(crashed)"].iter().any(|reason| seen.state.ends_with(reason));
             let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
             let images = found.iter().map(|found| found.image.clone()).collect();
-            let (off, views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;
+            let (off, mut views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;
+            let unchanged = since.is_some_and(|mark| self.untouched.since(&off, mark));
+            views.iter_mut().for_each(|view| view.unchanged = unchanged);
             (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
         };
         instant.frozen.images.push(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        if asked.is_some_and(|asked| asked.application) && instant.frozen.consistency == Consistency::Crash {
-            instant.not_at_rest = Some("this VM service does not bring the file systems of guests to rest".to_owned());
-        }
         Ok((held, instant, least))
+    }
+
+    /// Begins the job of a running VM, with its guest frozen meanwhile if that is asked for.
+    async fn read_running(
+        &self,
+        frozen: Frozen,
+        seen: DomainState,
+        found: Vec<DiskImage>,
+        asked: Asked,
+    ) -> Result<(Job, Instant), Refusal> {
+        let guest = if asked.application { Some(FrozenGuest::freeze(&self.host, seen.domain.id).await) } else { None };
+        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, asked.since).await;
+        let mut instant = Instant::from(frozen);
+        if let Some(guest) = guest {
+            match async { guest?.thaw().await }.await {
+                Ok(took) => {
+                    instant.frozen.consistency = Consistency::Application;
+                    instant.at_rest_micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                }
+                Err(why) => instant.not_at_rest = Some(why),
+            }
+        }
+        let Begun { job, views, images } = begun?;
+        (instant.views, instant.frozen.images) = (views, images);
+        Ok((job, instant))
+    }
+
+    /// Forgets the marks of a VM. No instant begins meanwhile.
+    pub(super) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
+        if self.catalog.get(vm)?.domain.marks.is_empty() {
+            return Ok(());
+        }
+        let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
+        self.enter(id, vm)?;
+        let forgotten = tokio::spawn(async move {
+            let forgotten = super::job::forget_marks(&this.host, vm).await;
+            locked(&this.open).remove(&id);
+            this.catalog.invalidate(vm);
+            forgotten
+        });
+        forgotten.await.unwrap_or(Ok(()))
     }
 
     /// Ends an instant at `until`, or when only `least` bytes are free for what the guest overwrites.
@@ -222,7 +266,7 @@ impl Instants {
             Held::Job(job) => job.end(&self.host, marks).await,
             Held::Off(off) => {
                 let run = self.catalog.get(off.vm).ok().map(|known| known.run);
-                off.end(&self.host, run, marks).await
+                off.end(&self.host, run, marks, &self.untouched).await
             }
         }
     }
@@ -259,12 +303,14 @@ impl Instants {
         tracing::error!(%vm, "{message}");
         let mut incidents = locked(&self.incidents);
         if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
-            incidents.insert(vm, Note { vm, code: code.to_owned(), message, remedy });
+            incidents.insert(vm, (Moment::now(), Note { vm, code: code.to_owned(), message, remedy }));
         }
     }
 
     /// What has happened to VMs while they were read.
     pub(super) fn incidents(&self) -> Vec<Note> {
-        locked(&self.incidents).values().cloned().collect()
+        let mut incidents = locked(&self.incidents);
+        incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
+        incidents.values().map(|(_, note)| note.clone()).collect()
     }
 }

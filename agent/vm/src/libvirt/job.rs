@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -68,7 +69,7 @@ struct Plan<'a> {
 impl Job {
     /// Begins the job `number` of the VM that was `seen`, with what was written since the mark.
     pub(super) async fn begin(
-        host: &Host,
+        host: &Arc<Host>,
         number: u64,
         mut seen: DomainState,
         found: Vec<DiskImage>,
@@ -88,8 +89,7 @@ impl Job {
             read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
         let mut job = Self { vm, socket, own, seen, files };
         let path = folder.join(&job.socket);
-        let armed = Armed::Job(vm, job.socket.clone());
-        host.guard.arm(&armed)?;
+        host.guard.arm(&job.armed())?;
         loop {
             let plan = Plan { number, socket: &path, found: &found, since: since.as_ref(), own: job.own.as_ref() };
             let failure = match plan.begin(host, vm).await {
@@ -98,14 +98,12 @@ impl Job {
             };
             if let Some(lost) = since.take_if(|_| failure.code == LOST) {
                 tracing::warn!(vm = %job.seen.domain.name, err = %failure, "what was written to the VM is not known");
-                delete_broken(host, vm, &lost.checkpoint).await;
+                delete_checkpoint(host, vm, &lost.checkpoint).await;
                 job.seen.checkpoints.retain(|name| *name != lost.checkpoint);
                 job.seen.domain.marks.retain(|mark| mark.checkpoint != lost.checkpoint);
                 continue;
             }
-            if end_job(&host.virsh, vm, &job.socket).await.is_ok() {
-                host.guard.disarm(&armed);
-            }
+            job.close(host, false, &BTreeSet::new()).await;
             return Err(failure);
         }
         let views = read(&found).map(|found| {
@@ -129,7 +127,7 @@ impl Job {
 
     /// Ends it, and keeps it under the first mark where there is one. Of the earlier marks only the second one stays.
     /// Whether the instant held until now.
-    pub(super) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> bool {
+    pub(super) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
         let held = self.is_held(host).await;
         let mut stale = BTreeSet::new();
         if held {
@@ -161,14 +159,27 @@ impl Job {
     }
 
     /// Deletes the checkpoints that are `stale` and ends the job, as far as it is still there.
-    async fn close(&self, host: &Host, held: bool, stale: &BTreeSet<String>) {
+    async fn close(self, host: &Arc<Host>, held: bool, stale: &BTreeSet<String>) {
         let is_clean = held && self.abort(host, stale).await;
         if !is_clean && let Err(failure) = end_job(&host.virsh, self.vm, &self.socket).await {
-            // It stays armed: the guard goes on trying when this process ends.
-            tracing::error!(vm = %self.vm, %failure, "a backup job cannot be ended");
+            // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
+            tracing::warn!(vm = %self.vm, %failure, "a backup job is ended as soon as libvirt answers");
+            let host = host.clone();
+            tokio::spawn(async move {
+                super::guard::end(&host.virsh, &self.armed()).await;
+                self.release(&host);
+            });
             return;
         }
-        host.guard.disarm(&Armed::Job(self.vm, self.socket.clone()));
+        self.release(host);
+    }
+
+    fn armed(&self) -> Armed {
+        Armed::Job(self.vm, self.socket.clone())
+    }
+
+    fn release(&self, host: &Host) {
+        host.guard.disarm(&self.armed());
         self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
@@ -180,6 +191,10 @@ impl Job {
         let commands: Vec<&[&str]> = delete.iter().map(<[&str; 3]>::as_slice).chain([abort.as_slice()]).collect();
         if let Ok((_, Some(failure))) | Err(failure) = host.virsh.each(CHANGE, &commands).await {
             tracing::warn!(vm = %self.vm, %failure, "a backup job did not end cleanly");
+            // A bitmap that a killed QEMU never saved cannot be deleted, and would keep its checkpoint for ever.
+            for checkpoint in stale {
+                delete_checkpoint(host, self.vm, checkpoint).await;
+            }
             return false;
         }
         // libvirt answers before the job is gone; its files go with it.
@@ -205,7 +220,7 @@ impl Plan<'_> {
         }
         let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
         let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
-        let begun = host.virsh.run(CHANGE, &command).await;
+        let begun = host.guard.awaited(&host.virsh).run(CHANGE, &command).await;
         begun.map(drop).map_err(|failure| match failure.trouble {
             Trouble::TrackingLost => Refusal::new(Class::Failed, LOST, failure.said),
             _ => failure.into(),
@@ -289,8 +304,25 @@ async fn redefine_missing(host: &Host, seen: &mut DomainState) -> Result<(), Ref
     Ok(())
 }
 
-/// Deletes a checkpoint that is broken, with what is left of it in the images.
-async fn delete_broken(host: &Host, vm: VmId, checkpoint: &str) {
+/// Deletes all marks and checkpoints of a VM. libvirt removes bitmaps only while it runs: the marks of a VM that is off
+/// stay until then, since they name its bitmaps.
+pub(super) async fn forget_marks(host: &Host, vm: VmId) -> Result<(), Refusal> {
+    let mut seen = host.query(vm).await?;
+    let runs = seen.domain.run.is_some();
+    if runs {
+        redefine_missing(host, &mut seen).await?;
+    }
+    for checkpoint in &seen.checkpoints {
+        delete_checkpoint(host, vm, checkpoint).await;
+    }
+    if runs {
+        host.write_marks(vm, seen.persistent, true, &[]).await?;
+    }
+    Ok(())
+}
+
+/// Deletes a checkpoint, with its bitmaps as far as libvirt can.
+async fn delete_checkpoint(host: &Host, vm: VmId, checkpoint: &str) {
     let id = vm.to_string();
     if host.virsh.run(CHANGE, &["checkpoint-delete", &id, checkpoint]).await.is_err() {
         _ = host.virsh.run(CHANGE, &["checkpoint-delete", &id, checkpoint, "--metadata"]).await;

@@ -9,6 +9,7 @@ mod catalog;
 mod domain;
 mod edits;
 mod guard;
+mod guest;
 mod health;
 mod host;
 mod image;
@@ -27,4 +28,5 @@ pub mod virsh;
 mod tests;
 
 pub use guard::{GuardProgram, guard};
+pub use health::missing;
 pub use service::{Libvirt, Options};

@@ -2,15 +2,18 @@
 //!
 //! The images are not locked, so that the VM can be started. Then the instant has not held.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::FileStamp;
-use serde_json::json;
+use landfall_replica::image::qemu::{QEMU_NBD, file_name, missing};
+use landfall_replica::image::skip::QUIET_NANOS;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -23,10 +26,9 @@ use super::marks::Recorded;
 use super::virsh::ASK;
 use crate::aside::{BrokeOff, aside};
 use crate::instant::{Mark, View};
-use crate::service::{Image, ImageFormat};
+use crate::service::Image;
+use crate::vm_path::locked;
 
-/// The program that serves an image.
-pub(super) const QEMU_NBD: &str = "qemu-nbd";
 /// How long it may take until it answers.
 const START: Duration = Duration::from_secs(10);
 /// The interval at which it is tried.
@@ -47,7 +49,32 @@ pub(super) struct Off {
     seen: DomainState,
     since: Option<Recorded>,
     stamps: Stamps,
+    /// Whether any later write would change the stamps: all images are files, and none was written just now.
+    quiet: bool,
     servers: Vec<Server>,
+}
+
+/// The marks that were set while a VM was off, with its run and its images as they were. No checkpoint can be made then:
+/// without this, a VM that has not run since its first copy would be read whole for each point.
+#[derive(Debug, Default)]
+pub(super) struct Untouched(Mutex<BTreeMap<VmId, (Mark, u64, Stamps)>>);
+
+impl Untouched {
+    /// The most VMs that are remembered.
+    const MAX: usize = 4096;
+
+    /// Whether nothing was written between `mark` and the instant `off`.
+    pub(super) fn since(&self, off: &Off, mark: Mark) -> bool {
+        locked(&self.0).get(&off.vm).is_some_and(|known| *known == (mark, off.run, off.stamps.clone()))
+    }
+
+    fn record(&self, off: &Off, mark: Mark) {
+        let mut all = locked(&self.0);
+        if all.len() >= Self::MAX {
+            all.pop_first();
+        }
+        all.insert(off.vm, (mark, off.run, off.stamps.clone()));
+    }
 }
 
 #[derive(Debug)]
@@ -71,7 +98,10 @@ impl Off {
         let vm = seen.domain.id;
         let stamps = stamps(found.iter().map(|found| found.image.path.clone()).collect()).await?;
         let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned();
-        let mut off = Self { vm, run, seen, since, stamps, servers: Vec::new() };
+        let now = i128::from(host.clock.wall().0) * 1_000_000;
+        let is_quiet = |stamp: FileStamp| now - stamp.mtime_nanos > QUIET_NANOS;
+        let quiet = !stamps.is_empty() && stamps.iter().all(|(_, stamp)| stamp.is_some_and(is_quiet));
+        let mut off = Self { vm, run, seen, since, stamps, quiet, servers: Vec::new() };
         let mut views = Vec::new();
         for found in found.iter().filter(|_| served) {
             let target = found.image.target.as_str();
@@ -105,12 +135,12 @@ impl Off {
             command.args(["--bitmap", bitmap]);
         }
         command
-            .arg(file_name(image))
+            .arg(file_name(&image.path, image.format))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let mut child = command.spawn().map_err(|error| missing(&error))?;
+        let mut child = command.spawn().map_err(|error| missing(QEMU_NBD, &error))?;
         let armed = Armed::Server(child.id().and_then(|pid| pid.try_into().ok()).unwrap_or_default(), name);
         if let Err(refusal) = host.guard.arm(&armed) {
             _ = child.kill().await;
@@ -140,8 +170,17 @@ impl Off {
 
     /// Ends it, and has the first mark remembered where there is one. No checkpoint can be made while a VM is off: the
     /// mark gets the one since which was read, which covers more. Whether the instant held until now.
-    pub(super) async fn end(mut self, host: &Host, run: Option<u64>, marks: Option<(Mark, Option<Mark>)>) -> bool {
+    pub(super) async fn end(
+        mut self,
+        host: &Host,
+        run: Option<u64>,
+        marks: Option<(Mark, Option<Mark>)>,
+        untouched: &Untouched,
+    ) -> bool {
         let held = self.is_held(host, run).await;
+        if let Some((mark, _)) = marks.filter(|_| held && self.quiet) {
+            untouched.record(&self, mark);
+        }
         if let (true, Some((mark, keep)), Some(since)) = (held, marks, self.since.take()) {
             let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
             let kept: Vec<Recorded> = [Recorded { mark, ..since }].into_iter().chain(before.cloned()).collect();
@@ -193,22 +232,4 @@ async fn answers(child: &mut Child, socket: &Path) -> Result<(), String> {
         sleep(POLL).await;
     }
     Ok(())
-}
-
-/// The image as QEMU's programs take it: as JSON, in which a path stays a path.
-fn file_name(image: &Image) -> String {
-    let path = image.path.to_string_lossy();
-    let driver = if image.path.starts_with("/dev") { "host_device" } else { "file" };
-    let format = match image.format {
-        ImageFormat::Raw => "raw",
-        ImageFormat::Qcow2 => "qcow2",
-    };
-    let image = json!({ "driver": format, "force-share": true, "file": { "driver": driver, "filename": path } });
-    format!("json:{image}")
-}
-
-/// `qemu-nbd` cannot be run.
-pub(super) fn missing(error: &std::io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "qemu_nbd_missing", format!("{QEMU_NBD} cannot be run: {error}"))
-        .remedy("install it: `apt install qemu-utils` on Debian and Ubuntu, `dnf install qemu-img` on RHEL")
 }

@@ -17,13 +17,13 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::{Catalog, POLL_EVERY};
-use super::guard::{Guard, GuardProgram, end_leftover};
+use super::guard::{Armed, Guard, GuardProgram, end_leftover};
 use super::host::Host;
 use super::instants::Instants;
 use super::replicas::Replicas;
 use super::scratch::Scratch;
 use super::virsh::{CHANGE, Failure, Virsh};
-use super::{health, notes};
+use super::{guest, health, notes};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::directory::{Home, refuse_second};
@@ -97,6 +97,8 @@ struct Inner {
     replicas: Replicas,
     /// Why this host cannot do what is needed.
     fault: Mutex<Option<Refusal>>,
+    /// Why VMs cannot be locked here, which a planned failover needs.
+    unlocked: Mutex<Option<Note>>,
     home: Home,
     locations: Vec<Arc<Location>>,
     _claim: Claim,
@@ -168,6 +170,7 @@ impl Inner {
             instants,
             replicas,
             fault: Mutex::default(),
+            unlocked: Mutex::default(),
             home,
             locations,
             _claim: claim,
@@ -231,6 +234,7 @@ impl Inner {
 }
 
 async fn poll_forever(inner: Arc<Inner>) {
+    guest::thaw_leftovers(&inner.host);
     // No VM is known before that, so none is read: what is open is of an earlier service.
     while let Err(failure) = inner.end_leftovers().await {
         inner.blame(Some(failure.into()));
@@ -243,14 +247,23 @@ async fn poll_forever(inner: Arc<Inner>) {
 }
 
 async fn check_forever(inner: Arc<Inner>) {
-    // What a planned failover stands on: better known now than then.
-    if let Err(refusal) = inner.replicas.prove_lock().await {
-        tracing::warn!(err = %refusal, "VMs cannot be locked yet, so no planned failover can begin here");
-    }
+    let mut may_reload = inner.host.virsh.is_system();
     loop {
         // The first time, libvirt asks every QEMU what it can do, which may take a minute.
         inner.check().await;
         let is_good = locked(&inner.fault).is_none();
+        let unlocked = if is_good { inner.replicas.prove_lock().await.err() } else { None };
+        if unlocked.is_some() && std::mem::take(&mut may_reload) {
+            health::reload_daemon();
+            sleep(POLL_EVERY).await;
+            continue;
+        }
+        *locked(&inner.unlocked) = unlocked.map(|Refusal { code, message, remedy, .. }| Note {
+            vm: Note::HOST,
+            code,
+            message,
+            remedy: remedy.unwrap_or_default(),
+        });
         sleep(if is_good { HEALTH_EVERY } else { POLL_EVERY }).await;
     }
 }
@@ -272,6 +285,9 @@ async fn events(inner: Arc<Inner>) {
         if let Ok(mut child) = spawned
             && let Some(output) = child.stdout.take()
         {
+            // It would not notice that nobody reads it any more.
+            let armed = Armed::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
+            _ = inner.host.guard.arm(&armed);
             inner.catalog.invalidate_all();
             let mut lines = BufReader::new(output).lines();
             while let Ok(Some(line)) = lines.next_line().await {
@@ -281,6 +297,7 @@ async fn events(inner: Arc<Inner>) {
                 }
             }
             _ = child.wait().await;
+            inner.host.guard.disarm(&armed);
         }
         sleep(POLL_EVERY).await;
     }
@@ -337,7 +354,7 @@ impl VmService for Libvirt {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        Ok(Abilities::reading_by_instants(false))
+        Ok(Abilities::reading_by_instants(true))
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
@@ -360,9 +377,14 @@ impl VmService for Libvirt {
         self.inner.instants.thaw_all().await;
     }
 
+    async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
+        self.inner.instants.forget_marks(vm).await
+    }
+
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
+        let own = own.chain(guest::notes(&self.inner.host)).chain(locked(&self.inner.unlocked).clone());
         Ok(own.chain(self.inner.replicas.notes().await?).collect())
     }
 

@@ -5,7 +5,9 @@
 
 use std::ffi::OsString;
 use std::fmt;
+use std::os::fd::OwnedFd;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
@@ -28,6 +30,7 @@ pub const URI: &str = "qemu:///system";
 pub struct Virsh {
     program: OsString,
     uri: String,
+    held: Option<Arc<OwnedFd>>,
 }
 
 /// What went wrong, as far as something depends on it. The words are those of libvirt 9.0 and 11.3.
@@ -53,6 +56,10 @@ pub enum Trouble {
     TrackingLost,
     /// The guest's agent does not answer.
     NoGuestAgent,
+    /// The guest has no agent, or that does not run: nothing was sent to it.
+    GuestAgentAbsent,
+    /// The guest's agent does not take the command: it is forbidden, or somebody else has frozen the guest.
+    GuestAgentRefuses,
     /// This host's QEMU does not have the machine type.
     MachineType,
     /// Anything else: it is reported and tried again.
@@ -69,6 +76,9 @@ impl Trouble {
             ("already in active block job", Trouble::Busy),
             ("no job is active", Trouble::NoJob),
             ("no domain backup job", Trouble::NoJob),
+            ("agent is not configured", Trouble::GuestAgentAbsent),
+            ("agent is not connected", Trouble::GuestAgentAbsent),
+            ("has been disabled", Trouble::GuestAgentRefuses),
             ("agent is not", Trouble::NoGuestAgent),
             ("agent not", Trouble::NoGuestAgent),
             ("failed to connect to the hypervisor", Trouble::NoDaemon),
@@ -137,7 +147,17 @@ impl From<Failure> for Refusal {
 impl Virsh {
     /// The daemon at `uri`.
     pub fn new(uri: impl Into<String>) -> Self {
-        Self { program: "virsh".into(), uri: uri.into() }
+        Self { program: "virsh".into(), uri: uri.into(), held: None }
+    }
+
+    /// The same daemon, by processes that keep `file` open as long as they run.
+    pub(super) fn holding(&self, file: Option<OwnedFd>) -> Self {
+        Self { held: file.map(Arc::new), ..self.clone() }
+    }
+
+    /// Whether the daemon is the one that this host's init system runs.
+    pub(super) fn is_system(&self) -> bool {
+        self.uri == URI
     }
 
     /// Runs one command; gives what it printed.
@@ -177,7 +197,9 @@ impl Virsh {
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         // Its words decide what is done, so they must be the ones that we know.
-        command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).stdin(Stdio::null()).kill_on_drop(true);
+        command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).kill_on_drop(true);
+        let held = self.held.as_ref().and_then(|file| file.try_clone().ok());
+        command.stdin(held.map_or_else(Stdio::null, Stdio::from));
         command
     }
 
@@ -240,7 +262,7 @@ mod tests {
             ("error: checkpoint inconsistent: missing or broken bitmap 'm1' for disk 'vdc'", Trouble::TrackingLost),
             ("error: Requested operation is not valid: domain is not running", Trouble::NotRunning),
             ("error: Requested operation is not valid: no job is active on the domain", Trouble::NoJob),
-            ("error: Guest agent is not responding: QEMU guest agent is not connected", Trouble::NoGuestAgent),
+            ("error: Guest agent is not responding: QEMU guest agent is not connected", Trouble::GuestAgentAbsent),
             ("error: failed to connect to the hypervisor\nerror: Failed to connect socket", Trouble::NoDaemon),
             (
                 "error: failed to connect to the hypervisor\nerror: Failed to connect socket to \
@@ -262,7 +284,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_virsh_is_named_with_its_package() {
-        let virsh = Virsh { program: "/nowhere/virsh".into(), uri: URI.to_owned() };
+        let virsh = Virsh { program: "/nowhere/virsh".into(), ..Virsh::new(URI) };
         let failure = virsh.run(ASK, &["list"]).await.unwrap_err();
         assert_eq!(failure.trouble, Trouble::Missing);
         let refusal = Refusal::from(failure);

@@ -7,6 +7,7 @@ use crate::shapes::broker::BrokerMoved;
 use crate::shapes::ca::{CaRotation, CaStatus, ClusterRotation};
 use crate::shapes::cluster::{ClusterLeft, ClusterRecovered};
 use crate::shapes::node::{NodeDrained, NodeState, RemainingReplica};
+use crate::shapes::reading::{DiskReading, FreezeStatus, Reading};
 
 pub fn cluster_left() -> ClusterLeft {
     ClusterLeft {
@@ -71,4 +72,11 @@ pub fn cluster_rotation() -> ClusterRotation {
         missed: Vec::new(),
         given_up: Vec::new(),
     }
+}
+
+/// How a VM of libvirt is read.
+pub fn reading() -> Reading {
+    let disk = DiskReading { target: "vda".parse().unwrap(), tracked: true, read_bytes: 1 << 20 };
+    let freeze = FreezeStatus { at: UnixMillis(1_763_836_961_250).into(), micros: 210_000, failure: None };
+    Reading { disks: vec![disk], read_whole: None, guest_freezes: vec![freeze] }
 }

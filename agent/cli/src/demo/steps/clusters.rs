@@ -28,15 +28,22 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false), ("p3", false)]),
         found(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]),
     )?;
-    let invited: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;
-    let peer: PeerStatus = scenario.run_secret("p1", &["peer", "accept", "--wait"], &invited.code, "CODE").await?;
-    scenario.output.result(&format!("Cluster-P is paired with {}, which has {} nodes", peer.cap, peer.members.len()));
+    pair(scenario).await?;
     try_join_all([seen(scenario, "p1", 3, 3), seen(scenario, "r1", 3, 2)]).await?;
     scenario.output.result("all nodes are up and their VM services run; rw is a witness, which only votes");
     Ok(())
 }
 
-async fn found(
+/// Pairs the clusters of p1 and r1.
+pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
+    let invited: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;
+    let peer: PeerStatus = scenario.run_secret("p1", &["peer", "accept", "--wait"], &invited.code, "CODE").await?;
+    scenario.output.result(&format!("Cluster-P is paired with {}", peer.cap));
+    Ok(())
+}
+
+/// Founds a cluster at `first`, and joins the `others`, each a witness or not.
+pub async fn found(
     scenario: &Scenario,
     name: &str,
     cap: &str,

@@ -1,7 +1,7 @@
 //! The steps, in order. Each verifies what it prints, and leaves the clusters ready for the next one.
 
 mod authorization;
-mod clusters;
+pub mod clusters;
 mod comparison;
 mod failover;
 mod holder_lost;

@@ -68,6 +68,8 @@ impl Known {
         let same = self.stand == Stand { length: if self.stand.length == 0 { 0 } else { stand.length }, ..stand };
         match (self.format, same, self.used) {
             (known, ..) if known == seems => Some(seems),
+            // Such a format is never recognized by its content: it was declared, and no longer is.
+            (known, ..) if known.is_foreign() && seems == ImageFormat::Raw => None,
             (ImageFormat::Raw, true, true) => Some(ImageFormat::Raw),
             // Nobody but an administrator has had to do with it.
             (_, false, false) => Some(seems),

@@ -101,7 +101,7 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
     let format = if is_overlay(image) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
     let bytes = match format {
         ImageFormat::Qcow2 => qcow2::inspect(image)?.bytes,
-        ImageFormat::Raw => fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len(),
+        _ => fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len(),
     };
     if bytes > BYTES {
         return Err(damaged(image, &format!("has {bytes} bytes, more than {BYTES}")));

@@ -1,6 +1,6 @@
 #!/bin/sh
-# site.sh FOLDER: runs in a network namespace of its own, with the bridge that joins the hosts of a test. Its standard input
-# ends with the test, however that ends. Then whatever runs in the mount namespaces that FOLDER/spaces names is killed, and
+# site.sh FOLDER: runs in a network namespace of its own, with the bridge that joins the hosts. Its standard input
+# ends with the demo or test, however that ends. Then whatever runs in the mount namespaces that FOLDER/spaces names is killed, and
 # the folder removed.
 set -eu
 ip link set lo up

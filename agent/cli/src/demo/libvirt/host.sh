@@ -1,11 +1,30 @@
 #!/bin/sh
-# host.sh FOLDER NAME NUMBER LAN CAPABILITIES: makes the namespaces in which it runs a hypervisor host and holds them until
-# it is killed. FOLDER/NAME gets what libvirt keeps, LAN is a process beside the bridge of all hosts.
+# host.sh FOLDER NAME NUMBER LAN CAPABILITIES USER: makes the namespaces in which it runs a hypervisor host and holds them until
+# it is killed. FOLDER/NAME gets what libvirt keeps, LAN is a process beside the bridge of all hosts. QEMU runs as USER.
 set -eu
-site=$1 name=$2 number=$3 lan=$4 capabilities=$5
+site=$1 name=$2 number=$3 lan=$4 capabilities=$5 user=$6
 folder=$site/$name
 readlink /proc/self/ns/mnt >>"$site/spaces"
 mount --make-rprivate /
+for part in run etc lib cache log; do mkdir -p "$folder/$part"; done
+mkdir -p "$capabilities"
+
+# libvirt migrates no VM to a host with the same UUID.
+printf 'host_uuid="00000000-0000-4000-8000-%012d"\nauth_unix_rw="none"\n' "$number" >"$folder/etc/libvirtd.conf"
+# Neither control groups nor a namespace for each guest: both may be missing here. The filtered capability has libvirt ask
+# each new QEMU some 1,400 questions about its processor: 1.3 s of every start.
+cat >"$folder/etc/qemu.conf" <<END
+user="$user"
+group="$user"
+security_driver="none"
+namespaces=[]
+cgroup_controllers=[]
+stdio_handler="file"
+capability_filters=["cpu-unavailable-features"]
+migration_address="10.77.0.$number"
+migration_host="10.77.0.$number"
+END
+[ "$user" != root ] || printf 'dynamic_ownership=0\nremember_owner=0\n' >>"$folder/etc/qemu.conf"
 
 # Where a package has not made a folder, it is made in memory over the one that should have it.
 in_memory() {

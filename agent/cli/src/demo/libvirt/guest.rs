@@ -1,0 +1,90 @@
+//! The demo's Linux guest, made of this machine's kernel and busybox.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::{Class, Refusal};
+
+use super::hosts::run;
+use crate::demo::until::{io, step_failed};
+use crate::demo::vms::{WORKLOAD, Workload};
+
+/// Names a folder of unpacked packages that is used in place of `/`.
+const SYSTEM: &str = "LANDFALL_GUEST_SYSTEM";
+/// Its disk, full of random bytes: what is sent twice shows.
+pub const DISK_BYTES: u64 = 64 << 20;
+/// Its adapter, and its addresses at the two sites.
+pub const MAC: &str = "52:54:00:aa:bb:01";
+pub const HOME: &str = "10.77.0.50";
+pub const AWAY: &str = "10.77.0.60";
+
+/// The folder of its files.
+#[derive(Debug)]
+pub struct Guest(PathBuf);
+
+impl Guest {
+    /// Makes its kernel, file system, disk and XML in `folder`.
+    pub async fn create(folder: PathBuf) -> Result<(Self, Workload), Refusal> {
+        let (guest, id) = (Self(folder), uuid::Uuid::new_v4());
+        let mut disk = vec![0; DISK_BYTES as usize];
+        blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
+        let written = fs::create_dir_all(guest.file("root/bin"))
+            .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
+            .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
+            .and_then(|()| fs::write(guest.file("domain.xml"), guest.xml(id)))
+            .and_then(|()| fs::write(guest.file("vda.raw"), disk));
+        written.map_err(|error| io(&guest.0, &error))?;
+        let system = std::env::var(SYSTEM).unwrap_or_else(|_| "/".to_owned());
+        run(&["/bin/sh", "-c", include_str!("initrd.sh"), "initrd", &system, &guest.file("")]).await.map_err(
+            |failed| {
+                Refusal::new(
+                    Class::Failed,
+                    "demo_needs",
+                    format!("the demo's guest cannot be made: {}", failed.message),
+                )
+                .remedy(format!(
+                    "`apt install busybox-static`; on a machine without a kernel of its own, unpack that package and a \
+                 kernel's with `dpkg -x FILE FOLDER`, and set {SYSTEM}=FOLDER"
+                ))
+            },
+        )?;
+        run(&["qemu-img", "convert", "-f", "raw", "-O", "qcow2", &guest.file("vda.raw"), &guest.file("vda.qcow2")])
+            .await?;
+        Ok((
+            guest,
+            Workload {
+                id: landfall_proto::id::VmId(id),
+                image: "a qcow2 image with 64 MiB of random bytes".to_owned(),
+            },
+        ))
+    }
+
+    /// The path of one of its files.
+    pub fn file(&self, name: &str) -> String {
+        self.0.join(name).to_string_lossy().into_owned()
+    }
+
+    fn xml(&self, id: uuid::Uuid) -> String {
+        let folder = self.file("").replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
+        format!(
+            "<domain type='qemu'><name>{WORKLOAD}</name><uuid>{id}</uuid><memory unit='MiB'>256</memory>
+  <os><type arch='x86_64' machine='pc'>hvm</type><kernel>{folder}kernel</kernel><initrd>{folder}initrd</initrd>
+    <cmdline>quiet mitigations=off landfall.address={HOME}/24</cmdline></os>
+  <features><acpi/></features><cpu mode='maximum'/>
+  <devices>
+    <disk type='file'><driver type='qcow2'/><source file='{folder}vda.qcow2'/><target dev='vda' bus='virtio'/></disk>
+    <interface type='bridge'><mac address='{MAC}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>
+    <controller type='usb' model='none'/><memballoon model='none'/>
+  </devices></domain>"
+        )
+    }
+}
+
+/// The guest's count in a raw image of its disk, and the one that it found when it last started.
+pub fn counts(image: &Path) -> Result<(u64, u64), Refusal> {
+    let mut record = String::new();
+    File::open(image).and_then(|file| file.take(32).read_to_string(&mut record)).map_err(|error| io(image, &error))?;
+    let mut numbers = record.split_whitespace().map_while(|number| number.parse().ok());
+    numbers.next().zip(numbers.next()).ok_or_else(|| step_failed("the guest has not written to its disk".to_owned()))
+}

@@ -1,0 +1,148 @@
+//! Hypervisor hosts on this machine: each has its own libvirtd in its own namespaces. The installed one is not touched.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use landfall_proto::{Class, Refusal};
+
+use crate::demo::processes;
+use crate::demo::until::{io, step_failed, until};
+
+/// How long a daemon may take until it answers: the first one asks QEMU what it can do.
+const START_MAX: Duration = Duration::from_secs(90);
+
+/// The programs that hosts are made of, and Debian's packages of them.
+const PROGRAMS: [(&str, &str); 6] = [
+    ("libvirtd", "libvirt-daemon libvirt-daemon-driver-qemu"),
+    ("virsh", "libvirt-clients"),
+    ("qemu-system-x86_64", "qemu-system-x86"),
+    ("qemu-nbd", "qemu-utils"),
+    ("ip", "iproute2"),
+    ("nsenter", "util-linux"),
+];
+
+/// Refused with what this machine lacks for them.
+pub fn check_machine() -> Result<(), Refusal> {
+    let lacks = |message: String| Refusal::new(Class::Failed, "demo_needs", message);
+    let is_root = rustix::process::geteuid().is_root();
+    let mut folders: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
+    folders.extend((!is_root).then(|| "/usr/sbin".into()));
+    let is_missing = |(program, _): &(&str, &str)| !folders.iter().any(|folder| folder.join(program).exists());
+    let (programs, packages): (Vec<_>, Vec<_>) = PROGRAMS.into_iter().filter(is_missing).unzip();
+    if !programs.is_empty() {
+        return Err(lacks(format!("this demo needs {}", programs.join(", ")))
+            .remedy(format!("on Debian and Ubuntu: `apt install {}`", packages.join(" "))));
+    }
+    let unshared = Command::new("unshare").args(["--mount", "--uts", "--net", "true"]).output();
+    if !unshared.is_ok_and(|done| done.status.success()) {
+        return Err(lacks("this demo makes namespaces for its hosts, which is not allowed here".to_owned())
+            .remedy("run it as root and outside a container: `sudo landfall demo --libvirt`"));
+    }
+    Ok(())
+}
+
+/// Runs a program with its arguments, and returns what it printed.
+pub async fn run(words: &[&str]) -> Result<String, Refusal> {
+    let mut command = tokio::process::Command::new(words[0]);
+    let done = command.args(&words[1..]).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let done = done.map_err(|error| step_failed(format!("{} cannot be run: {error}", words[0])))?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    if done.status.success() {
+        Ok(text(&done.stdout))
+    } else {
+        Err(step_failed(text(&done.stderr).replace('\n', "; ")))
+    }
+}
+
+/// The hosts. Everything that runs on them ends with this, or with the process.
+#[derive(Debug)]
+pub struct Hosts {
+    folder: PathBuf,
+    warden: Child,
+    holders: BTreeMap<String, u32>,
+}
+
+impl Hosts {
+    /// Makes a host for each name, with the addresses 10.77.0.1 and up.
+    pub async fn create(folder: PathBuf, names: &[&str]) -> Result<Self, Refusal> {
+        fs::create_dir(&folder).map_err(|error| io(&folder, &error))?;
+        let mut site = Command::new("unshare");
+        site.args(["--net", "/bin/sh", "-c", include_str!("site.sh"), "site"]).arg(&folder).stdin(Stdio::piped());
+        let mut hosts = Self { warden: spawn(&mut site, &folder)?, folder, holders: BTreeMap::new() };
+        hosts.appears("spaces").await?;
+        for (name, number) in names.iter().zip(1_u8..) {
+            let mut host = Command::new("unshare");
+            host.args(["--mount", "--uts", "--net", "/bin/sh", "-c", include_str!("host.sh"), "host"]);
+            host.arg(&hosts.folder).arg(name).args([number.to_string(), hosts.warden.id().to_string()]);
+            host.arg(hosts.folder.join("capabilities")).arg("root").stdin(Stdio::null());
+            hosts.holders.insert((*name).to_owned(), spawn(&mut host, &hosts.folder)?.id());
+            hosts.appears(&format!("{name}/ready")).await?;
+        }
+        Ok(hosts)
+    }
+
+    async fn appears(&self, file: &str) -> Result<(), Refusal> {
+        until("the namespaces of the hosts", Duration::from_secs(20), async || match self.folder.join(file).exists() {
+            true => Ok(()),
+            false => Err(fs::read_to_string(self.folder.join("log")).unwrap_or_default().into()),
+        })
+        .await
+    }
+
+    /// The words in front of a command that is to run on `host`.
+    pub fn entrance(&self, host: &str) -> Vec<String> {
+        let holder = self.holders.get(host).map(ToString::to_string).unwrap_or_default();
+        ["nsenter", "--target", &holder, "--mount", "--root", "--uts", "--net"].map(str::to_owned).into()
+    }
+
+    /// Runs a command on `host`.
+    pub async fn run(&self, host: &str, words: &[&str]) -> Result<String, Refusal> {
+        let entrance = self.entrance(host);
+        run(&entrance.iter().map(String::as_str).chain(words.iter().copied()).collect::<Vec<_>>()).await
+    }
+
+    /// Runs `virsh` on `host`.
+    pub async fn virsh(&self, host: &str, words: &[&str]) -> Result<String, Refusal> {
+        self.run(host, &[&["virsh", "-q", "-c", "qemu:///system"], words].concat()).await
+    }
+
+    /// How other hosts reach the libvirtd of `host`.
+    pub fn uri(&self, host: &str) -> String {
+        format!("qemu+unix:///system?socket={}/{host}/run/libvirt/libvirt-sock", self.folder.display())
+    }
+
+    /// Starts the libvirtd of `host`, and returns once it answers.
+    pub async fn power_on(&self, host: &str) -> Result<(), Refusal> {
+        let mut daemon = Command::new("nsenter");
+        spawn(daemon.args(&self.entrance(host)[1..]).arg("libvirtd").stdin(Stdio::null()), &self.folder)?;
+        until("libvirtd to answer", START_MAX, async || Ok(self.virsh(host, &["version"]).await?)).await.map(drop)
+    }
+
+    /// Kills the libvirtd of `host` and the QEMU of `vm`.
+    pub fn cut_power(&self, host: &str, vm: &str) -> Result<(), Refusal> {
+        for name in ["libvirtd", &format!("libvirt/qemu/{vm}")] {
+            let file = self.folder.join(format!("{host}/run/{name}.pid"));
+            let pid = fs::read_to_string(&file).map_err(|error| io(&file, &error))?;
+            processes::kill(pid.trim().parse().unwrap_or_default())?;
+        }
+        Ok(())
+    }
+}
+
+/// Not in the terminal's group: a Ctrl-C there ends the demo, which then ends the hosts.
+fn spawn(command: &mut Command, folder: &Path) -> Result<Child, Refusal> {
+    let log = File::options().create(true).append(true).open(folder.join("log"));
+    log.and_then(|log| command.stdout(Stdio::null()).stderr(log).process_group(0).spawn())
+        .map_err(|error| io(folder, &error))
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        // This closes its input, on which it clears up.
+        _ = self.warden.wait();
+    }
+}

@@ -1,0 +1,189 @@
+//! `landfall demo --libvirt`: a real guest is replicated, migrated, lost with its host, failed over and brought home.
+//!
+//! `tests/libvirt` makes its hosts and its guest with the scripts of this folder, too.
+
+mod guest;
+mod hosts;
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use landfall_api::shapes::vm::VmDetail;
+use landfall_proto::Refusal;
+use serde_json::Value;
+
+use super::node::Part;
+use super::nodes::Nodes;
+use super::output::{Output, bytes};
+use super::scale::Scale;
+use super::scenario::{P_CAP, R_CAP, Scenario, doing};
+use super::steps::clusters;
+use super::until::{check, until};
+use super::vms::WORKLOAD;
+use guest::{AWAY, DISK_BYTES, Guest, HOME, MAC};
+use hosts::Hosts;
+
+const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
+/// How long anything may take with an emulated guest on a busy machine.
+const LONG: Duration = Duration::from_secs(120);
+
+/// What this demo has besides its nodes.
+#[derive(Debug)]
+pub struct Lab {
+    hosts: Hosts,
+    guest: Guest,
+    /// The guest's count in the point that was read last.
+    count: Cell<u64>,
+}
+
+/// Makes the guest, the hosts and the nodes' files.
+pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
+    hosts::check_machine()?;
+    let (output, mut nodes) = (Output::open(), Nodes::none()?);
+    // libvirt waits until a QEMU that it has ended is reaped, which init does and this process would not.
+    _ = rustix::process::set_child_subreaper(None);
+    let (guest, workload) = Guest::create(nodes.folder().join("guest")).await?;
+    let hosts = Hosts::create(nodes.folder().join("hosts"), &HOSTS).await?;
+    for (name, number) in HOSTS.into_iter().zip(1..) {
+        let host = Some((format!("10.77.0.{number}"), hosts.entrance(name)));
+        nodes.add(name, &Part { interval_ms: Some(2000), host, ..Part::default() }, (7443, 7444))?;
+    }
+    Ok((Scenario { output, nodes, scale, workload }, Lab { hosts, guest, count: Cell::new(0) }))
+}
+
+impl Lab {
+    /// Runs all steps.
+    pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        let output = &scenario.output;
+        output.explain(&format!(
+            "Landfall demo: three hosts with a libvirt of their own, in namespaces of this machine, and an emulated Linux \
+             guest that counts on its disk. All files are in {} and are removed at the end.",
+            scenario.nodes.folder().display()
+        ));
+        output.step("Two sites are paired, and the guest starts", self.sites(scenario)).await?;
+        output.step("The guest is replicated while it writes", self.replicate(scenario)).await?;
+        output.step("It migrates live, and only its changes are read", self.migrate(scenario)).await?;
+        output
+            .step("Its host dies, and it starts at the other site under a new address", self.fail_over(scenario))
+            .await?;
+        output.step("It comes home, and only the differences are sent", self.home(scenario)).await
+    }
+
+    async fn sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        for host in HOSTS {
+            self.power_on(scenario, host).await?;
+        }
+        self.hosts.virsh("p1", &["define", &self.guest.file("domain.xml")]).await?;
+        scenario.output.explain(&format!("p1$ virsh start {WORKLOAD}"));
+        self.hosts.virsh("p1", &["start", WORKLOAD]).await?;
+        clusters::found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
+        clusters::found(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
+        clusters::pair(scenario).await?;
+        for (node, other) in [("r1", P_CAP), ("p1", R_CAP)] {
+            scenario.run::<Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
+            scenario.run::<Value>(node, &["authorization", "add", other, "--storage", "default"]).await?;
+        }
+        self.ping(scenario, "p1", HOME).await
+    }
+
+    async fn replicate(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        until("the VM to be listed", LONG, async || Ok(scenario.show("p1").await?)).await?;
+        let enable = ["vm", "enable", WORKLOAD, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4", "--wait"];
+        let first: VmDetail = scenario.run("p1", &enable).await?;
+        scenario.output.result(&format!("the first copy has sent {}", bytes(first.status.sent_bytes)));
+        self.follow(scenario, "p1", "r1").await?;
+        scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
+        let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
+        let is_kept_off = started.as_ref().is_err_and(|refusal| refusal.message.contains("failover-only"));
+        check(is_kept_off, || format!("the start of the replica gave {started:?}"))?;
+        scenario.output.result("refused: libvirt lists the replica, but only a failover gives it disks");
+        Ok(())
+    }
+
+    async fn migrate(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        scenario.output.explain(&format!("p1$ virsh migrate --live --persistent --undefinesource {WORKLOAD} P2"));
+        let to = self.hosts.uri("p2");
+        // libvirt cannot know that these hosts share their storage.
+        self.hosts
+            .virsh("p1", &["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", WORKLOAD, &to])
+            .await?;
+        self.follow(scenario, "p2", "r1").await.map(drop)
+    }
+
+    async fn fail_over(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        let address = format!("{AWAY}/24");
+        scenario.run::<Value>("r1", &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
+        scenario.output.explain("QEMU, libvirtd, the agent and the VM service of p2 are killed.");
+        scenario.nodes.at("p2")?.kill()?;
+        self.hosts.cut_power("p2", WORKLOAD)?;
+        scenario.run::<Value>("r1", &["failover", "unplanned", WORKLOAD, "--yes", "--wait"]).await?;
+        self.ping(scenario, "r1", AWAY).await
+    }
+
+    async fn home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        scenario.output.explain("p2 starts again.");
+        self.power_on(scenario, "p2").await?;
+        scenario.run::<Value>("r1", &["failover", "complete", WORKLOAD]).await?;
+        once_possible(scenario, &["failover", "reverse", WORKLOAD], &["--wait"]).await?;
+        let before = self.count.get();
+        let begun = self.follow(scenario, "r1", "p2").await?;
+        check(begun >= before, || format!("the guest began at {begun}, although {before} was replicated"))?;
+        let sent = scenario.show("r1").await?.status.sent_bytes;
+        check(sent < DISK_BYTES / 8, || format!("{} went home", bytes(sent)))?;
+        scenario.output.result(&format!(
+            "it had counted on from {begun}; {} of {} went home",
+            bytes(sent),
+            bytes(DISK_BYTES)
+        ));
+        once_possible(scenario, &["failover", "planned", WORKLOAD], &["--yes", "--wait"]).await?;
+        self.ping(scenario, "p2", HOME).await
+    }
+
+    async fn power_on(&self, scenario: &Scenario, host: &str) -> Result<(), Refusal> {
+        self.hosts.power_on(host).await?;
+        let node = scenario.nodes.at(host)?;
+        node.start()?;
+        node.answers().await
+    }
+
+    async fn ping(&self, scenario: &Scenario, host: &str, address: &str) -> Result<(), Refusal> {
+        scenario.output.explain(&format!("{host}$ ping {address}"));
+        let ping = [&self.guest.file("root/bin/busybox"), "ping", "-c", "1", "-W", "1", address];
+        let answer = until("the guest to answer", LONG, async || Ok(self.hosts.run(host, &ping).await?)).await?;
+        scenario.output.result(answer.lines().nth(1).unwrap_or_default());
+        Ok(())
+    }
+
+    /// Waits for new points from the node `from`, and reads the newest at `to`. Returns where the guest began to count.
+    async fn follow(&self, scenario: &Scenario, from: &str, to: &str) -> Result<u64, Refusal> {
+        let mut shown = until(&format!("{from} to send the VM"), LONG, async || match scenario.show(from).await? {
+            shown if shown.status.primary_host.as_deref() == Some(from) => Ok(shown),
+            shown => Err(doing(&shown).into()),
+        })
+        .await?;
+        for _ in 0..2 {
+            shown = scenario.next_point(from, &shown, LONG).await?;
+        }
+        let tracked = shown.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
+        let read = tracked.map_or(DISK_BYTES, |disk| disk.read_bytes);
+        check(read < DISK_BYTES / 8, || format!("a cycle has read {}", bytes(read)))?;
+        let folder = scenario.nodes.folder().join(format!("from-{from}"));
+        scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
+        let (count, begun) = guest::counts(&folder.join("vda.raw"))?;
+        check(count > self.count.replace(count), || format!("the guest's count stands at {count}"))?;
+        scenario
+            .output
+            .result(&format!("the newest point has count {count}; {from} has read {} of the disk for it", bytes(read)));
+        Ok(begun)
+    }
+}
+
+/// Runs a step of a failover at r1 as soon as its dry run finds nothing in the way.
+async fn once_possible(scenario: &Scenario, words: &[&str], options: &[&str]) -> Result<(), Refusal> {
+    until("nothing to be in the way", LONG, async || {
+        let plan: Value = scenario.quietly("r1", &[words, &["--dry-run"]].concat()).await?;
+        plan["blockers"].get(0).map_or(Ok(()), |blocker| Err(blocker.to_string().into()))
+    })
+    .await?;
+    scenario.run::<Value>("r1", &[words, options].concat()).await.map(drop)
+}

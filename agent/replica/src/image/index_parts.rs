@@ -1,0 +1,72 @@
+//! An index in parts that fit into a message, so that another node can have it without reading the disk.
+
+use landfall_proto::Refusal;
+use landfall_proto::message::index::IndexPart;
+
+use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
+use super::{HashIndex, IndexWriter};
+
+/// The most holes in one part: with the blocks of one region that is 48 KiB.
+const HOLES_MAX: u64 = 512;
+
+impl HashIndex {
+    /// The part that begins with region `first`. Blocks.
+    pub fn part(&self, first: u64) -> Result<IndexPart, Refusal> {
+        let first = first.min(self.count().div_ceil(REGION_BLOCKS));
+        let holes: Vec<_> = self.regions(first, HOLES_MAX)?.iter().map_while(Region::hole_hash).collect();
+        let blocks = match holes.len() as u64 {
+            HOLES_MAX => Vec::new(),
+            count => self.read((first + count) * REGION_BLOCKS, REGION_BLOCKS)?.into_flattened(),
+        };
+        Ok(IndexPart { holes, blocks })
+    }
+}
+
+impl IndexWriter {
+    /// Takes the part that begins with region `first`. Returns where the next one begins, unless this was the last.
+    /// Only the root that [`IndexWriter::finish`] computes shows whether the hashes were right. Blocks.
+    pub fn push_part(&mut self, first: u64, part: &IndexPart) -> Result<Option<u64>, Refusal> {
+        let (blocks, _) = part.blocks.as_chunks();
+        let after_holes = first + part.holes.len() as u64;
+        let next = after_holes + u64::from(!blocks.is_empty());
+        let is_last = next >= self.disk_bytes().div_ceil(REGION_BYTES);
+        let is_whole = blocks.is_empty() || is_last || blocks.len() as u64 == REGION_BLOCKS;
+        if next == first || after_holes > regions::count(self.disk_bytes()) || !is_whole {
+            return Err(Refusal::invalid("region", &first.to_string(), "send whole regions within the disk"));
+        }
+        part.holes.iter().try_for_each(|hash| self.push_hole(*hash))?;
+        blocks.iter().try_for_each(|hash| self.push(*hash))?;
+        Ok((!is_last).then_some(next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::BLOCK_BYTES;
+
+    #[test]
+    fn an_index_that_is_put_together_from_its_parts_has_the_same_root() {
+        // Holes, then blocks: none, fewer and more holes than a part takes; with and without a short last region.
+        for (holes, blocks) in [(0, 16), (0, REGION_BLOCKS), (3, 0), (HOLES_MAX, 5), (HOLES_MAX + 9, 2 * REGION_BLOCKS)]
+        {
+            let folder = tempfile::tempdir().unwrap();
+            let bytes = holes * REGION_BYTES + blocks * BLOCK_BYTES;
+            let begin = |name: &str| IndexWriter::create_sparse(&folder.path().join(name), bytes).unwrap();
+            let hash = |number: u64| *blake3::hash(&number.to_le_bytes()).as_bytes();
+            let mut writer = begin("given");
+            (0..holes).for_each(|number| writer.push_hole(hash(number)).unwrap());
+            (0..blocks).for_each(|number| writer.push(hash(number)).unwrap());
+            let root = writer.finish().unwrap();
+
+            let given = HashIndex::open(&folder.path().join("given")).unwrap().unwrap();
+            let (mut taken, mut next) = (begin("taken"), Some(0));
+            assert!(taken.push_part(0, &IndexPart::default()).is_err(), "a part that leads nowhere");
+            while let Some(first) = next {
+                next = taken.push_part(first, &given.part(first).unwrap()).unwrap();
+            }
+            assert_eq!(taken.finish().unwrap(), root, "{holes} holes, {blocks} blocks");
+            assert_eq!(given.part(u64::MAX).unwrap(), IndexPart::default());
+        }
+    }
+}

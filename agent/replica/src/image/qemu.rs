@@ -1,0 +1,113 @@
+//! Images that only QEMU's own programs read: those of other hypervisors, and qcow2 on or in front of a block device.
+//!
+//! The programs are always given the format, so that nothing a guest has written decides it. Everything here blocks.
+
+use std::io::{self, Read};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use landfall_proto::{Class, Refusal};
+use serde_json::{Value, json};
+
+use super::durable::fault;
+use super::nbd::{self, Export, Nbd};
+use super::{Image, ImageFormat, qcow2};
+
+/// The program that serves an image.
+pub const QEMU_NBD: &str = "qemu-nbd";
+/// How often, and how many times, a server that starts is tried.
+const POLL: Duration = Duration::from_millis(5);
+const POLLS: u32 = 6000;
+
+/// Whether `path` leads to a block device.
+pub fn is_device(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.file_type().is_block_device())
+}
+
+/// Whether an image is read through `qemu-nbd`.
+pub fn is_needed(path: &Path, format: ImageFormat) -> bool {
+    format.is_foreign() || (format == ImageFormat::Qcow2 && is_device(path))
+}
+
+/// An image as QEMU's programs take it: as JSON, in which a path stays a path. They leave it unlocked.
+pub fn file_name(path: &Path, format: ImageFormat) -> String {
+    let driver = if is_device(path) { "host_device" } else { "file" };
+    let file = json!({ "driver": driver, "filename": path.to_string_lossy() });
+    format!("json:{}", json!({ "driver": format.word(), "force-share": true, "file": file }))
+}
+
+/// One of QEMU's programs cannot be run.
+pub fn missing(program: &str, error: &io::Error) -> Refusal {
+    Refusal::new(Class::Failed, "qemu_nbd_missing", format!("{program} cannot be run: {error}"))
+        .remedy("install it: `apt install qemu-utils` on Debian and Ubuntu, `dnf install qemu-img` on RHEL")
+}
+
+fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
+    let (word, why) = (format.word(), why.trim().replace('\n', ": "));
+    Refusal::new(Class::Failed, "image_unusable", format!("image {} cannot be read as {word}: {why}", path.display()))
+        .field("disk.path")
+        .remedy("compare the format in the VM's description with what `qemu-img info` says of the image")
+}
+
+/// The size of the disk in an image. Refused if it consists of several files: only one is locked and frozen.
+pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
+    let mut command = Command::new("qemu-img");
+    command.args(["info", "--output=json", &file_name(path, format)]).stdin(Stdio::null());
+    let output = command.output().map_err(|error| {
+        let refusal = missing("qemu-img", &error).field("disk.format");
+        let message = format!("image {} is read by QEMU's programs, but {}", path.display(), refusal.message);
+        Refusal { message, ..refusal }
+    })?;
+    let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let Some(bytes) = found["virtual-size"].as_u64() else {
+        return Err(unusable(path, format, &String::from_utf8_lossy(&output.stderr)));
+    };
+    let specific = &found["format-specific"]["data"];
+    let extents = specific["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
+    let mut files = extents.chain([&found["backing-filename"], &specific["data-file"]]).filter_map(Value::as_str);
+    let Some(other) = files.find(|file| Path::new(file) != path) else { return Ok(bytes) };
+    let why = format!("a part of its disk is in another file, {other}");
+    Err(unusable(path, format, &why).remedy(qcow2::conversion(path, format.word())))
+}
+
+/// A `qemu-nbd` with one client. It ends with that connection, so also if this process is killed.
+pub(super) struct Server(Child);
+
+impl Server {
+    /// Serves `image`, and connects to it.
+    pub(super) fn open(image: &Image) -> Result<(Nbd, Self), Refusal> {
+        let mut private = tempfile::Builder::new();
+        private.prefix("landfall-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+        let folder = private.tempdir().map_err(|error| fault("create a folder in", &std::env::temp_dir(), &error))?;
+        let export = Export { socket: folder.path().join("nbd"), name: image.target.to_string(), changed: None };
+        let mut command = Command::new(QEMU_NBD);
+        command.args(["--read-only", "--export-name", &export.name, "--socket"]).arg(&export.socket);
+        command.arg(file_name(&image.path, image.format));
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut server = Self(command.spawn().map_err(|error| missing(QEMU_NBD, &error))?);
+        let mut said = String::new();
+        for _ in 0..POLLS {
+            // It listens before it opens the image, and ends if that fails.
+            let listened = export.socket.exists();
+            match Nbd::open(&export, nbd::DEADLINE) {
+                Ok(view) => return Ok((view, server)),
+                Err(_) if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
+                Err(refusal) if listened => said = refusal.message + "\n",
+                Err(_) => {}
+            }
+            std::thread::sleep(POLL);
+        }
+        _ = server.0.kill();
+        _ = server.0.stderr.take().map(|mut errors| errors.read_to_string(&mut said));
+        Err(unusable(&image.path, image.format, if said.is_empty() { "qemu-nbd does not answer" } else { &said }))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}

@@ -1,0 +1,36 @@
+//! Has the VM service stop tracking the writes of VMs that are not replicated, also if their replication ended while this
+//! node was away. Tracking keeps operators from removing a VM and from reverting it to a snapshot.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_vm::service::VmRole;
+
+use crate::node::Node;
+
+/// How often the VMs are checked: whoever has disabled replication waits for it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs as long as the node is a member, if its VM service tracks anything.
+pub(super) async fn run(node: Node) {
+    let Ok(service) = node.vms.service() else { return };
+    let mut done = BTreeSet::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(vms) = node.vms.vms() else { continue };
+        if node.vms.abilities().await.is_ok_and(|able| !able.reads_by_instants) {
+            return;
+        }
+        let before = std::mem::take(&mut done);
+        for report in vms.iter().filter(|report| report.role == VmRole::Primary) {
+            let (state, vm) = (node.state(), report.vm.id);
+            // A node that has just joined does not know yet what is replicated.
+            if !state.members.contains(&node.me) || state.primaries.contains(&vm) {
+                continue;
+            }
+            if before.contains(&(vm, report.run)) || service.forget_marks(vm).await.is_ok() {
+                done.insert((vm, report.run));
+            }
+        }
+    }
+}

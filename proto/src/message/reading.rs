@@ -1,0 +1,71 @@
+//! How a VM is read: what its sender and its VM service report.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Refusal;
+use crate::id::{DiskTarget, UnixMillis, VmId};
+use crate::message::cycle::Compared;
+
+/// How many freezes of a guest are reported.
+pub const GUEST_FREEZES_MAX: usize = 6;
+
+/// How a sender reads its VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadingFigures {
+    /// Each disk in the last cycle.
+    pub disks: Vec<DiskReading>,
+    /// The last time that more than the changes had to be read, and why.
+    pub read_whole: Option<Compared>,
+    /// The last times that the guest was asked to freeze its file systems, oldest first.
+    pub guest_freezes: Vec<GuestFreeze>,
+    /// Why there has been no application-consistent point for two of their intervals.
+    pub application_overdue: Option<String>,
+    /// Why a disk that the VM has gained is not replicated.
+    pub left_out: Option<Refusal>,
+}
+
+/// How one disk was read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskReading {
+    /// The disk.
+    pub target: DiskTarget,
+    /// Whether the VM service reported what was written to it.
+    pub tracked: bool,
+    /// How much of it was looked at, holes included.
+    pub read_bytes: u64,
+}
+
+/// One request to a guest to freeze its file systems.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestFreeze {
+    /// When, by the sender's wall clock.
+    pub at: UnixMillis,
+    /// From the request until the guest had thawed them.
+    pub micros: u64,
+    /// Why the point is only crash-consistent.
+    pub failure: Option<String>,
+}
+
+/// Something that people should know of a VM, which does not keep it from being replicated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Note {
+    /// The VM, or [`Note::HOST`].
+    pub vm: VmId,
+    /// A stable word.
+    pub code: String,
+    /// One sentence for people.
+    pub message: String,
+    /// What to do about it.
+    pub remedy: String,
+}
+
+impl Note {
+    /// Stands for the VM in a note about the whole node.
+    pub const HOST: VmId = VmId(uuid::Uuid::nil());
+
+    /// Whether somebody should act on it. Other notes describe what the VM is, and may stay for ever.
+    pub fn is_finding(&self) -> bool {
+        const FINDINGS: [&str; 3] = ["paused_for_room", "guest_frozen", "adapter_unconnected"];
+        self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
+    }
+}

@@ -1,0 +1,76 @@
+//! Application-consistent points of a guest with a file system, which never stays frozen.
+
+use std::process::Command;
+
+use landfall_kit::process::{Cluster, eventually};
+
+use crate::guest::System;
+use crate::life::small_vm;
+use crate::machine::path;
+use crate::site;
+use crate::site::outcome;
+use crate::stage::{LONG, MAIL, clusters, mail, replicated, shows};
+use crate::trap::{Trap, Victim};
+
+/// In the newest point of a kind: whether the file system needs its journal, and what the guest never synced.
+fn files(r: &Cluster, consistency: &str) -> (bool, String) {
+    let point = eventually(LONG, consistency, || {
+        let points = r.first().cli(["point", "list", MAIL]);
+        Some(points.as_array()?.iter().rfind(|point| point["consistency"] == consistency)?["point"].to_string())
+    });
+    let folder = r.folder().join(consistency);
+    r.first().cli(["point", "export", MAIL, path(&folder), "--point", &point]);
+    let ask = |what: &str| outcome(Command::new("debugfs").args(["-R", what]).arg(folder.join("vdc.raw"))).unwrap();
+    (ask("features").contains("needs_recovery"), ask("cat cached"))
+}
+
+#[test]
+fn a_frozen_guest_gives_a_clean_file_system_and_is_thawed_whoever_dies() {
+    let test = "a frozen guest gives a clean file system";
+    let Some(system) = System::made(test) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    assert!(system.has_agent(), "QEMU's guest agent lacks a library");
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    outcome(Command::new("mkfs.ext4").arg(site.shared(MAIL).join("files.raw")).arg("16M")).unwrap();
+    let (_machine, p1) = (mail(&site, host, &system), p.first());
+    replicated(&r, &p);
+    assert!(files(&r, "crash").0);
+    let status = ["qemu-agent-command", MAIL, r#"{"execute":"guest-fsfreeze-status"}"#];
+    let is = |word: &str| host.try_virsh(&status).is_ok_and(|said| said.contains(word));
+    eventually(LONG, "the guest's agent", || is("thawed"));
+
+    for victim in [Victim::Service, Victim::GuardAndService] {
+        let trap = Trap::set(host, "domfsfreeze");
+        p1.cli(["settings", "set", "application_points=1"]);
+        let trap = trap.sprung();
+        assert!(is("frozen"));
+        p1.cli(["settings", "set", "application_points=0"]);
+        if victim == Victim::Service {
+            // Nobody starts another service: the guard alone has to do it.
+            p1.stop_agent();
+        }
+        victim.kill(trap, p1, host);
+        eventually(LONG, &format!("a thaw after the death of {victim:?}"), || is("thawed"));
+        p1.continue_agent();
+    }
+
+    p1.cli(["settings", "set", "application_points=1"]);
+    assert_eq!(files(&r, "application"), (false, "unsynced".to_owned()));
+    crate::stage::goes_on(r.first());
+    let freezes = p1.cli(["vm", "show", MAIL])["reading"]["guest_freezes"].clone();
+    assert!(freezes[0]["micros"].as_u64() > Some(0) && freezes[1].is_null(), "one an hour: {freezes}");
+    println!("{}", p1.call(["vm", "show", MAIL]).stdout);
+}
+
+#[test]
+fn a_guest_without_an_agent_gets_crash_consistent_points_and_the_reason_is_shown() {
+    let Some(site) = site("a guest without an agent", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let _vm = small_vm(&site, host);
+    host.virsh(&["resume", MAIL]);
+    eventually(LONG, "the cluster's level", || p.first().try_cli(["settings", "set", "application_points=1"]));
+    replicated(&r, &p);
+    let shown =
+        shows(p.first(), "the reason", |shown| shown["reading"].to_string().contains("guest agent does not run"));
+    assert_eq!(shown["consistency"], "crash");
+}

@@ -1,0 +1,83 @@
+//! Each process is killed at each step of a cycle and of a failover. The short form takes a few of the pairs.
+
+use landfall_kit::process::eventually;
+use landfall_kit::rounds;
+
+use crate::guest::System;
+use crate::life::small_vm;
+use crate::site;
+use crate::stage::{HOME, LONG, MAIL, allow_return, clusters, exported, goes_on, is, mail, replicated};
+use crate::trap::{Trap, Victim};
+
+/// Five steps and six victims: thirty rounds have each pair once.
+fn pairs(steps: [&str; 5], short: u64) -> impl Iterator<Item = (&str, Victim)> {
+    steps.into_iter().cycle().zip(Victim::ALL.into_iter().cycle()).take(rounds(short, 30) as usize)
+}
+
+#[test]
+fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
+    let Some(site) = site("whatever dies in a cycle", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    for (step, victim) in pairs(["backup-begin", "backup-dumpxml", "metadata", "domjobabort", "domjobinfo"], 6) {
+        println!("{victim:?} after {step}");
+        // So that the very cycle that is cut has a change to carry.
+        let before = Trap::set(host, "domjobinfo").sprung();
+        oracle.write(&machine, "vda");
+        let trap = Trap::set(host, step);
+        drop(before);
+        let trap = trap.sprung();
+        oracle.write(&machine, "vda");
+        victim.kill(trap, p.first(), host);
+        if victim == Victim::Qemu {
+            machine.start();
+        }
+        oracle.write(&machine, "vda");
+        oracle.arrives(&r, &format!("the death of {victim:?} after {step}"));
+    }
+    p.first().cli(["vm", "pause", MAIL]);
+    let scratch = site.shared("vms-p1").join(".landfall/scratch");
+    eventually(LONG, "no job and no scratch file", || {
+        host.virsh(&["domjobinfo", MAIL]).contains("None") && scratch.read_dir().unwrap().count() == 0
+    });
+    let checkpoints = host.virsh(&["checkpoint-list", MAIL, "--name"]);
+    assert!(checkpoints.lines().count() <= 2, "{checkpoints}");
+}
+
+#[test]
+fn whatever_dies_in_a_failover_the_guest_runs_at_one_site_with_all_it_has_written() {
+    let test = "whatever dies in a failover";
+    let Some(system) = System::made(test) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let (r, p) = clusters(&site);
+    let _machine = mail(&site, &site.hosts()[0], &system);
+    replicated(&r, &p);
+    allow_return(&p);
+    let (mut from, mut to, mut known) = ((&p, &site.hosts()[0]), (&r, &site.hosts()[1]), exported(&r, "first"));
+    for (round, (step, victim)) in pairs(["start", "shutdown", "define", "undefine", "--remove"], 1).enumerate() {
+        println!("{victim:?} after {step}");
+        let (cluster, host) = if matches!(step, "shutdown" | "undefine") { from } else { to };
+        let mut trap = Some(Trap::set(host, step));
+        let kill = |trap: Option<Trap>| trap.map(|trap| victim.kill(trap.sprung(), cluster.first(), host));
+        eventually(LONG, "the failover to begin", || from.0.first().try_cli(["failover", "planned", MAIL, "--yes"]));
+        kill(trap.take_if(|_| !matches!(step, "undefine" | "--remove")));
+        let runs = || {
+            // An operator's part: nobody restarts a VM that has crashed.
+            if victim == Victim::Qemu {
+                to.1.try_virsh(&["start", MAIL]).ok();
+            }
+            to.1.try_virsh(&["domstate", MAIL]).is_ok_and(|state| state == "running") && system.ping(to.1, HOME)
+        };
+        eventually(LONG, "the guest to answer at the other site", runs);
+        assert!(from.1.try_virsh(&["start", MAIL]).is_err() && from.1.virsh(&["domstate", MAIL]) == "shut off");
+        eventually(LONG, "the reversal to begin", || to.0.first().try_cli(["failover", "reverse", MAIL]));
+        kill(trap);
+        is(to.0.first(), "primary");
+        eventually(LONG, "the guest to answer after the reversal", runs);
+        goes_on(from.0.first());
+        let now = exported(from.0, &format!("round-{round}"));
+        assert!(now > known, "record {now} after {known}");
+        (from, to, known) = (to, from, now);
+    }
+}

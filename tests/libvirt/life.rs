@@ -1,0 +1,112 @@
+//! What operators, other programs and power cuts do to a VM that is replicated.
+
+use landfall_kit::process::eventually;
+
+use crate::job::Job;
+use crate::machine::{Disk, Machine, image, path};
+use crate::oracle::{MIB, Oracle};
+use crate::site;
+use crate::site::{Host, Site};
+use crate::stage::{LONG, MAIL, clusters, reading, replicated, shows};
+
+/// A running VM with one disk of 8 MiB, which only the oracle writes.
+pub fn small_vm<'a>(site: &Site, host: &'a Host) -> (Machine<'a>, Oracle) {
+    let (machine, mut oracle) = (Machine::at(site, host, MAIL), Oracle::default());
+    machine.define(&[Disk::of("vda", &machine.image("vda", "8M"))], "");
+    machine.start();
+    oracle.resize("vda", 8 * MIB);
+    oracle.write(&machine, "vda");
+    (machine, oracle)
+}
+
+#[test]
+fn disks_come_grow_and_go_and_one_that_is_left_out_is_reported() {
+    let Some(site) = site("disks come, grow and go", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+
+    host.virsh(&[
+        "attach-disk",
+        MAIL,
+        path(&machine.image("vdb", "4M")),
+        "vdb",
+        "--subdriver",
+        "qcow2",
+        "--persistent",
+    ]);
+    oracle.resize("vdb", 4 * MIB);
+    oracle.write(&machine, "vdb");
+    oracle.arrives(&r, "a new disk");
+
+    // QEMU refuses it while the disk is read.
+    eventually(LONG, "the disk to grow", || host.try_virsh(&["blockresize", MAIL, "vda", "12M"]));
+    oracle.resize("vda", 12 * MIB);
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a larger disk");
+
+    host.virsh(&["destroy", MAIL]);
+    host.virsh(&["detach-disk", MAIL, "vdb", "--config"]);
+    oracle.resize("vdb", 0);
+    machine.start();
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a disk less");
+    shows(p.first(), "tracking to go on", |shown| reading(shown, "vda") == Some((true, 0)));
+
+    let shared = machine.file("shared.raw", &"\0".repeat(MIB));
+    host.virsh(&["attach-disk", MAIL, path(&shared), "vdc", "--mode", "shareable"]);
+    shows(p.first(), "the disk to be missed", |shown| shown["health_details"].to_string().contains("disk_left_out"));
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a disk that cannot be replicated");
+}
+
+#[test]
+fn points_go_on_through_snapshots_backups_and_a_power_cut_and_tracking_ends_with_them() {
+    let Some(site) = site("points go on through snapshots, backups and a power cut", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());
+
+    host.virsh(&["destroy", MAIL]);
+    replicated(&r, &p);
+    shows(p1, "a VM that is off to cost no reading", |shown| reading(shown, "vda") == Some((true, 0)));
+    machine.start();
+    let mut goes_on = |after: &str| {
+        oracle.write(&machine, "vda");
+        oracle.arrives(&r, after);
+    };
+    goes_on("a first start");
+    let read_whole = || p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
+    let before = read_whole();
+
+    host.virsh(&["snapshot-create-as", MAIL, "theirs", "--disk-only", "--no-metadata"]);
+    goes_on("an external snapshot");
+    eventually(LONG, "the commit", || host.try_virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]));
+    goes_on("its commit");
+    eventually(LONG, "their backup to begin", || machine.try_begin(&Job::of(&["vda"]).mark("theirs")));
+    shows(p1, "the other job to be named", |shown| shown["fault"]["code"] == "vm_busy");
+    machine.end();
+    goes_on("another program's backup");
+    assert_eq!(read_whole(), before, "the changes were known throughout");
+
+    for power_cut in [false, true] {
+        p1.lose();
+        if power_cut {
+            host.kill_qemu(MAIL)
+        } else {
+            drop(host.virsh(&["destroy", MAIL]))
+        }
+        host.kill_daemon();
+        host.start_daemon();
+        host.wait_ready();
+        machine.start();
+        p1.start();
+        goes_on(if power_cut { "a power cut" } else { "a reboot" });
+        assert_eq!(read_whole()["code"] == "tracking_lost", power_cut);
+    }
+
+    p1.cli(["vm", "disable", MAIL]);
+    eventually(LONG, "only their checkpoint to stay", || host.virsh(&["checkpoint-list", MAIL, "--name"]) == "theirs");
+    host.virsh(&["destroy", MAIL]);
+    let left = image(&["info", path(&machine.folder.join("vda.qcow2"))]);
+    assert!(!left.contains("name: landfall-"), "{left}");
+}

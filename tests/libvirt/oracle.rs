@@ -1,0 +1,69 @@
+//! Knows every content that the disks of a VM have had, and holds recovery points against them byte for byte.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use landfall_kit::process::{Cluster, eventually};
+
+use crate::machine::{Machine, path};
+use crate::stage::{LONG, MAIL};
+
+pub const MIB: usize = 1 << 20;
+
+/// The disks as they are now, and the hashes of what they were since the point that was checked last.
+#[derive(Default)]
+pub struct Oracle {
+    disks: BTreeMap<String, Vec<u8>>,
+    states: Vec<BTreeMap<String, blake3::Hash>>,
+    checked: u64,
+    writes: u8,
+}
+
+impl Oracle {
+    /// A disk was added or has grown by zeroes; with 0, it was removed.
+    pub fn resize(&mut self, disk: &str, bytes: usize) {
+        self.disks.entry(disk.to_owned()).or_default().resize(bytes, 0);
+        self.disks.retain(|_, content| !content.is_empty());
+        self.record();
+    }
+
+    /// Writes a block of `disk` durably, each time another one, from the end.
+    pub fn write(&mut self, machine: &Machine<'_>, disk: &str) {
+        self.writes = self.writes % 255 + 1;
+        let content = self.disks.get_mut(disk).expect("a disk");
+        let at = content.len() - 4096 - usize::from(self.writes) * 17 * 4096 % content.len();
+        machine.write(disk, self.writes, &format!("-f {at} 4096"));
+        content[at..at + 4096].fill(self.writes);
+        self.record();
+    }
+
+    fn record(&mut self) {
+        self.states.push(self.disks.iter().map(|(disk, content)| (disk.clone(), blake3::hash(content))).collect());
+    }
+
+    /// Checks each new point until one has the present content. None may be older than the one before it.
+    #[track_caller]
+    pub fn arrives(&mut self, at: &Cluster, after: &str) {
+        eventually(LONG, &format!("the present content after {after}"), || {
+            let points = at.first().try_cli(["point", "list", MAIL]).map_err(|failure| failure.to_string())?;
+            let numbers = points.as_array().into_iter().flatten().filter_map(|point| point["point"].as_u64());
+            for point in numbers.filter(|point| *point > self.checked).collect::<Vec<_>>() {
+                let found = exported(at, point)?;
+                let place = self.states.iter().position(|state| *state == found);
+                self.states
+                    .drain(..place.unwrap_or_else(|| panic!("after {after}: point {point} is no state of the disks")));
+                self.checked = point;
+            }
+            if self.states.len() == 1 { Ok(()) } else { Err(format!("point {}", self.checked)) }
+        });
+    }
+}
+
+fn exported(at: &Cluster, point: u64) -> Result<BTreeMap<String, blake3::Hash>, String> {
+    let folder = tempfile::tempdir_in(at.folder()).unwrap();
+    let export = ["point", "export", MAIL, path(folder.path()), "--point", &point.to_string()];
+    at.first().try_cli(export).map_err(|failure| failure.to_string())?;
+    let hash =
+        |disk: &str| Some((disk.to_owned(), blake3::hash(&fs::read(folder.path().join(format!("{disk}.raw"))).ok()?)));
+    Ok(["vda", "vdb", "vdc"].into_iter().filter_map(hash).collect())
+}

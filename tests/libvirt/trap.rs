@@ -1,0 +1,91 @@
+//! Holds a VM service just after one of its calls of `virsh`, so that something is killed at exactly that step.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use landfall_kit::process::{Node, eventually};
+
+use crate::site::Host;
+use crate::stage::{LONG, MAIL};
+
+/// Comes first in the node's PATH, and runs the real one.
+const VIRSH: &str = r#"#!/bin/sh
+here=${0%/*} PATH=${PATH#*:}
+{ read -r word <"$here/set"; } 2>/dev/null
+case "$*" in *[\ \"]"${word:-no step}"[\ \"]*) ;; *) exec virsh "$@" ;; esac
+virsh "$@"
+code=$?
+mv "$here/set" "$here/sprung" 2>/dev/null
+while [ -e "$here/sprung" ]; do sleep 0.05; done
+exit $code
+"#;
+
+/// The call returns when this is dropped.
+pub struct Trap(PathBuf);
+
+impl Trap {
+    /// For the next call at `host` that has `word`.
+    pub fn set(host: &Host, word: &str) -> Self {
+        let folder = host.folder().join("trap");
+        if fs::create_dir(&folder).is_ok() {
+            fs::write(folder.join("virsh"), VIRSH).unwrap();
+            fs::set_permissions(folder.join("virsh"), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        fs::write(folder.join("set"), word).unwrap();
+        Self(folder.join("sprung"))
+    }
+
+    /// Waits until libvirt has carried the call out.
+    pub fn sprung(self) -> Self {
+        eventually(LONG, "the VM service to reach the step", || self.0.exists());
+        self
+    }
+}
+
+impl Drop for Trap {
+    fn drop(&mut self) {
+        fs::remove_file(&self.0).ok();
+    }
+}
+
+/// What is killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Victim {
+    Agent,
+    Libvirtd,
+    Service,
+    Qemu,
+    Guard,
+    GuardAndService,
+}
+
+impl Victim {
+    pub const ALL: [Self; 6] =
+        [Self::Agent, Self::Libvirtd, Self::Service, Self::Qemu, Self::Guard, Self::GuardAndService];
+
+    /// Kills it while `trap` holds the step, and starts again what an init system would.
+    pub fn kill(self, trap: Trap, node: &Node, host: &Host) {
+        match self {
+            Self::Agent => node.kill_agent(),
+            Self::Libvirtd => host.kill_daemon(),
+            Self::Qemu if host.try_virsh(&["domid", MAIL]).is_ok_and(|id| id != "-") => host.kill_qemu(MAIL),
+            Self::Qemu | Self::Service => {}
+            Self::Guard | Self::GuardAndService => _ = node.kill_with_argument("vm-guard"),
+        }
+        if matches!(self, Self::Service | Self::GuardAndService) {
+            assert!(node.kill_with_argument("vm-service") > 0);
+        }
+        drop(trap);
+        if self == Self::Agent {
+            node.start();
+            node.wait_ready();
+        } else if self == Self::Libvirtd {
+            eventually(LONG, "the service to miss libvirtd", || {
+                node.cli(["node", "list"])[0]["vm_service"] == "degraded"
+            });
+            host.start_daemon();
+            host.wait_ready();
+        }
+    }
+}
