@@ -1,6 +1,7 @@
 //! The processes of a node: the agent, and the `directory` VM service that it starts where none runs.
 
 use std::io::IsTerminal;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,13 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::operations;
+use crate::systemd::{self, Journal};
 use crate::{Agent, Seams};
 use landfall_api::events::Happening;
 use landfall_api::server::{LocalSocket, serve};
+use landfall_api::shapes::Operations;
 use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
-use landfall_vm::config::{Faults, NodeConfig, VmServiceKind};
+use landfall_vm::config::{Faults, NodeConfig, NodeFile, VmServiceKind};
 use landfall_vm::directory::service_socket;
 use landfall_vm::service::VmService;
 
@@ -35,23 +38,45 @@ const VM_SERVICE_CHECK: Duration = Duration::from_secs(3);
 
 /// Runs the agent of the node whose file is `file`, until it is told to stop (SIGTERM, SIGINT).
 pub fn agent(file: &Path) -> Result<(), Vec<Refusal>> {
-    let config = load(file)?;
+    run_agent(file, true)
+}
+
+/// As [`agent`], if somebody else starts the VM service.
+pub fn agent_alone(file: &Path) -> Result<(), Vec<Refusal>> {
+    run_agent(file, false)
+}
+
+fn run_agent(file: &Path, starts_service: bool) -> Result<(), Vec<Refusal>> {
+    let loaded = NodeFile::load(file).map_err(|faults| refusals(&faults))?;
     start_log();
-    if let Some(notice) = config.testing.notice() {
+    if let Some(notice) = loaded.config.testing.notice() {
         tracing::warn!("{notice}");
     }
     let file = absolute(file)?;
-    runtime()?.block_on(run(config, file)).map_err(|refusal| vec![refusal])
+    runtime()?.block_on(run(loaded, file, starts_service)).map_err(|refusal| vec![refusal])
 }
 
-async fn run(config: NodeConfig, file: PathBuf) -> Result<(), Refusal> {
+async fn run(NodeFile { config, metrics, .. }: NodeFile, file: PathBuf, starts_service: bool) -> Result<(), Refusal> {
     let stop = stopped()?;
-    let socket = LocalSocket::bind(&config.socket)?;
+    let mut socket = LocalSocket::bind(&config.socket)?;
+    if config.socket.starts_with("/run/landfall") && rustix::process::geteuid().is_root() {
+        socket
+            .share_with("landfall")
+            .unwrap_or_else(|refusal| tracing::warn!(%refusal, "only root can use the socket"));
+    }
     let vm_path = config.vm_service.as_ref().map(|service| service.path.clone());
     let service = vm_path.as_ref().map(|path| Arc::new(Remote::new(service_socket(path))) as Arc<dyn VmService>);
     let agent = Agent::start(config, Seams::machine(), service).await?;
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
-    let keeping = vm_path.map(|path| tokio::spawn(keep_vm_service(agent.clone(), Spawn::own(&file, &path))));
+    let operations = operations::of(&agent);
+    tokio::spawn(systemd::report(operations.clone()));
+    tokio::spawn(operations::watch_peers(agent.clone()));
+    if let Some(address) = metrics {
+        tokio::spawn(serve_metrics(address, operations.clone()));
+    }
+    let keeping = vm_path
+        .filter(|_| starts_service)
+        .map(|path| tokio::spawn(keep_vm_service(agent.clone(), Spawn::own(&file, &path))));
     let mut broken = None;
     let ended = async {
         tokio::select! {
@@ -59,13 +84,26 @@ async fn run(config: NodeConfig, file: PathBuf) -> Result<(), Refusal> {
             refusal = agent.broken() => broken = Some(refusal),
         }
     };
-    serve(socket, operations::of(&agent), ended).await;
+    serve(socket, operations, ended).await;
     tracing::info!("stopping");
     if let Some(keeping) = keeping {
         keeping.abort();
     }
     agent.stop().await;
     broken.map_or(Ok(()), Err)
+}
+
+/// A port that is taken must not stop replication: it is tried again.
+async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
+    loop {
+        match tokio::net::TcpListener::bind(address).await {
+            Ok(listener) => match landfall_api::metrics::serve(listener, operations).await {},
+            Err(error) => {
+                tracing::error!("no metrics are served at {address}: {error}; correct `metrics` in the node's file")
+            }
+        }
+        sleep(Duration::from_secs(60)).await;
+    }
 }
 
 /// Starts the VM service wherever none answers, at first and whenever it is gone.
@@ -100,6 +138,15 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
             run_vm_service(&file, &config, Arc::clone(&Seams::machine().outside.clock), stop).await
         })
         .map_err(|refusal| vec![refusal])
+}
+
+/// Asks the guests of a `directory` VM service to shut down, because their host does. libvirt has a unit for its own.
+pub fn shut_down_guests(file: &Path) -> Result<(), Vec<Refusal>> {
+    start_log();
+    if let Some(service) = load(file)?.vm_service.filter(|service| service.kind == VmServiceKind::Directory) {
+        landfall_vm::directory::shutdown::with_host(&service.path, &*Seams::machine().outside.clock);
+    }
+    Ok(())
 }
 
 /// Checks a node's file, and whether this host has what its VM service needs; every fault of either.
@@ -141,6 +188,11 @@ fn start_log() {
     let wanted = std::env::var("LANDFALL_LOG").ok().and_then(|wanted| wanted.parse::<Targets>().ok());
     let filter = wanted.or_else(|| LOG_DEFAULT.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    if Journal::is_connected() {
+        return drop(
+            tracing_subscriber::registry().with(lines.with_ansi(false).event_format(Journal)).with(filter).try_init(),
+        );
+    }
     let log = tracing_subscriber::registry().with(lines.with_ansi(std::io::stderr().is_terminal())).with(filter);
     // A program that embeds both processes has one log, and has it already.
     drop(log.try_init());

@@ -42,6 +42,7 @@ pub mod replicas;
 pub mod send;
 #[doc(hidden)]
 pub mod serve;
+mod systemd;
 
 pub use agent::Agent;
 #[doc(inline)]

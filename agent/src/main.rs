@@ -15,6 +15,10 @@ impl Hooks for Here {
         daemon::agent(config)
     }
 
+    fn agent_alone(&self, config: &Path) -> Result<(), Vec<Refusal>> {
+        daemon::agent_alone(config)
+    }
+
     fn vm_service(&self, config: &Path) -> Result<(), Vec<Refusal>> {
         daemon::vm_service(config)
     }
@@ -45,6 +49,14 @@ fn main() -> ExitCode {
     // What ends the backup jobs of a VM service that is gone; see `landfall_vm::libvirt`.
     if arguments.get(1).is_some_and(|verb| verb == "vm-guard") {
         return landfall_vm::libvirt::guard(&arguments[2..]);
+    }
+    // What landfall-guests.service runs when the host shuts down.
+    if let [_, verb, file] = arguments.as_slice()
+        && verb == "vm-shutdown"
+    {
+        let faults = daemon::shut_down_guests(file.as_ref()).err().unwrap_or_default();
+        faults.iter().for_each(|fault| eprintln!("{fault}"));
+        return ExitCode::from(u8::from(!faults.is_empty()));
     }
     ExitCode::from(landfall_cli::run(arguments, &mut Console::process(), &Here))
 }

@@ -131,6 +131,7 @@ verbs! {
     DropBranch Control OWN "remove a branch";
     Files Control OWN "list the files of a VM";
     Stored Control OWN "list the files of replicas";
+    Power Control OWN "start or stop a VM";
     Renew Control OWN "renew its certificate";
     RotateCa Control OWN "have the CA rotated";
     KeepCa Control HOSTS "hand over a CA's key, as the owner";
@@ -210,6 +211,7 @@ impl Verb {
             ControlRequest::AskCa(_) => Self::AskCa,
             ControlRequest::Files(..) | ControlRequest::Index(..) => Self::Files,
             ControlRequest::Stored(..) => Self::Stored,
+            ControlRequest::Power(..) => Self::Power,
         }
     }
 

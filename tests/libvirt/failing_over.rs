@@ -5,7 +5,8 @@ use std::time::Duration;
 use landfall_kit::process::eventually;
 
 use crate::guest::System;
-use crate::site;
+use crate::site::Users;
+use crate::site_with;
 use crate::stage::{
     DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, clusters, console_says, exported, goes_on, is, mail, number_after,
     replicated, sent,
@@ -18,7 +19,7 @@ const AWAY: &str = "10.77.0.60";
 fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     let test = "a guest is tried, failed over under a new address and comes home by delta";
     let Some(system) = System::made(test) else { return };
-    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());

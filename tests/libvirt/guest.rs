@@ -94,10 +94,14 @@ impl Machine<'_> {
     /// Defines and starts it with a guest; `words` go to the guest's first process.
     pub fn boot(&self, system: &System, disks: &[Disk<'_>], devices: &str, words: &str) {
         let serial = format!("<serial type='file'><source path='{}'/></serial>", self.console().display());
+        // Beside its disks, where QEMU's own user gets to them.
+        let [kernel, initrd] = [(&system.kernel, "kernel"), (&system.initrd, "initrd")].map(|(file, name)| {
+            fs::copy(file, self.folder.join(name)).map(|_| self.folder.join(name)).expect("a folder of this test")
+        });
         let from = format!(
             "<kernel>{}</kernel><initrd>{}</initrd><cmdline>console=ttyS0 quiet panic=1 mitigations=off {words}</cmdline></os>",
-            system.kernel.display(),
-            system.initrd.display()
+            kernel.display(),
+            initrd.display()
         );
         let xml = xml(&self.name, disks, &format!("{devices}{serial}"));
         let xml = xml.replace("<memory unit='MiB'>64<", "<memory unit='MiB'>192<").replace("</os>", &from);

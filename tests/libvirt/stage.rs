@@ -29,7 +29,9 @@ const PORT: u16 = 7443;
 /// A node that runs in the namespaces of `host` and protects its domains.
 pub fn node(site: &Site, host: &Host) -> NodeSpec {
     let mut spec = NodeSpec::new(host.name());
-    spec.within = [vec!["nsenter".to_owned()], host.entrance().to_vec()].concat();
+    // With the umask of the package's unit.
+    let entrance = ["/bin/sh", "-c", "umask 066; exec nsenter \"$@\"", "sh"].map(str::to_owned);
+    spec.within = [&entrance[..], &host.entrance()].concat();
     let vms = site.shared(&format!("vms-{}", host.name()));
     let mut service = toml::Table::new();
     service.insert("kind".to_owned(), "libvirt".into());

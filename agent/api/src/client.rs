@@ -101,7 +101,12 @@ impl Client {
         Ok(Feed { body: response.into_body(), buffer: Vec::new(), client: self.clone(), _connection: connection })
     }
 
-    async fn open(&self, method: Method, path: &str, body: Bytes) -> Result<(Response<Incoming>, Connection), Refusal> {
+    pub(crate) async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Response<Incoming>, Connection), Refusal> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.no_agent(&error))?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.broken(&error))?;
@@ -136,11 +141,12 @@ impl Client {
         let refusal = match error.kind() {
             ErrorKind::PermissionDenied => {
                 let message = format!("this user has no permission to open the agent's socket {socket}");
-                unreachable(message).remedy("run the command as root or as the agent's user")
+                unreachable(message)
+                    .remedy("run the command as root or as the agent's user, or join the group `landfall`")
             }
             _ => unreachable(format!("no agent answers at {socket}: {error}")).remedy(
-                "start the agent with `landfall agent --config FILE`, or give its socket with --socket or \
-                LANDFALL_SOCKET",
+                "start the agent with `systemctl start landfall` or `landfall agent --config FILE`, or give its socket \
+                 with --socket or LANDFALL_SOCKET",
             ),
         };
         refusal.field("socket")
@@ -170,7 +176,7 @@ fn unreachable(message: String) -> Refusal {
 
 /// The task that drives a connection; it ends when its reader is dropped.
 #[derive(Debug)]
-struct Connection(JoinHandle<()>);
+pub(crate) struct Connection(JoinHandle<()>);
 
 impl Drop for Connection {
     fn drop(&mut self) {

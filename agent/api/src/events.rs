@@ -109,11 +109,13 @@ impl Events {
     /// Records what happened, and logs it.
     pub fn record(&self, happening: Happening) {
         let Happening { severity, kind, message, node, vm, fields } = happening;
-        tracing::info!(?severity, kind, ?vm, ?fields, "{message}");
+
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let (id, at) = (kept.last_id + 1, self.clock.wall().into());
         let event = Event { id, at, severity, kind: kind.to_owned(), node, vm, message, fields };
-        if kept.repeats(&event) {
+        let repeats = kept.repeats(&event);
+        log(&event, repeats);
+        if repeats {
             return;
         }
         kept.last_id = id;
@@ -164,6 +166,18 @@ impl Events {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let skip = kept.recent.len().saturating_sub(recent);
         (kept.recent.iter().skip(skip).cloned().collect(), self.followers.subscribe())
+    }
+}
+
+/// Logs an event at its severity; a repetition is no further fault.
+fn log(event: &Event, repeats: bool) {
+    let Event { kind, message, .. } = event;
+    let vm = event.vm.map(tracing::field::display);
+    let fields = (!event.fields.is_empty()).then(|| tracing::field::debug(&event.fields));
+    match event.severity {
+        Severity::Critical if !repeats => tracing::error!(kind, vm, fields, "{message}"),
+        Severity::Warning if !repeats => tracing::warn!(kind, vm, fields, "{message}"),
+        _ => tracing::info!(kind, vm, fields, "{message}"),
     }
 }
 

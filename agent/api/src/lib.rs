@@ -3,6 +3,8 @@
 
 pub mod client;
 pub mod events;
+pub mod metrics;
 mod refusal_limit;
 pub mod server;
 pub mod shapes;
+pub mod web;

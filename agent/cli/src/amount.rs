@@ -7,6 +7,7 @@ use clap::Args;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 
+use landfall_api::shapes::vm::CopyProgress;
 use landfall_api::shapes::{Utc, WaitSeconds};
 
 /// Reads a duration: a whole number with a unit, such as 30s, 15m (or 15min), 12h or 7d.
@@ -115,6 +116,13 @@ pub(super) fn seconds(count: u64) -> String {
         3600..86400 => format!("{}h{:02}m", count / 3600, count % 3600 / 60),
         _ => format!("{}d{:02}h", count / 86400, count % 86400 / 3600),
     }
+}
+
+/// How far a first copy is.
+pub(super) fn progress(CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
+    let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
+    let left = left.map(|left| format!(", about {} left", seconds(left))).unwrap_or_default();
+    format!("first copy: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
 }
 
 #[cfg(test)]

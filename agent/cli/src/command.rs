@@ -34,6 +34,10 @@ pub(super) struct Cli {
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     #[arg(value_name = "FORMAT", help_heading = "Global options")]
     pub(super) output: Format,
+    /// Shows all columns and findings, however wide the terminal is. A pipe always gets all of them. Default: off.
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub(super) wide: bool,
+
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -51,7 +55,7 @@ pub(super) enum Format {
 #[derive(Debug, Args)]
 pub(super) struct NodeFile {
     /// The node's configuration file, in TOML. Example: --config /etc/landfall/r1.toml
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = noun::config::DEFAULT_FILE)]
     pub(super) config: PathBuf,
 }
 
@@ -61,7 +65,13 @@ pub(super) enum Command {
     /// step succeeded.
     Demo(Demo),
     /// Runs the daemon of a node. It starts the node's VM service if none runs.
-    Agent(NodeFile),
+    Agent {
+        #[command(flatten)]
+        file: NodeFile,
+        /// Never starts the VM service, because systemd does. Default: off.
+        #[arg(long)]
+        no_vm_service: bool,
+    },
     /// Runs only the node's VM service.
     VmService(NodeFile),
     /// The configuration file of a node.
@@ -104,7 +114,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         verb: noun::peer::Verb,
     },
-    /// Virtual machines and their replication. VM is a UUID, or a name that only one VM has.
+    /// Virtual machines and their replication. VM is a name that only one VM has, a UUID, or its first 8 digits.
     Vm {
         #[command(subcommand)]
         verb: noun::vm::Verb,
@@ -137,6 +147,29 @@ pub(super) enum Command {
     /// Checks this node, its cluster and its peers, and prints each fault with its remedy. Exits with 0 if there is
     /// none, else with 1.
     Doctor(noun::doctor::Doctor),
+    /// Shows the whole in ten lines: this site, the others, the VMs, and what to do now.
+    Status,
+    /// Serves the page on this machine's loopback, until Ctrl-C.
+    Web {
+        /// The TCP port; 0 takes a free one. Example: --port 8080
+        #[arg(long, value_name = "PORT", default_value = "7446")]
+        port: u16,
+    },
+    /// Prints the metrics, in Prometheus's text format.
+    Metrics,
+    /// A check for Nagios, Icinga and Checkmk. Exits with 0 for OK, 1 for warning, 2 for critical and 3 for unknown.
+    Check(noun::check::Check),
+    /// Delivers word on trouble by mail and to a hook program, until it is stopped. The package runs it as a service.
+    Notify(noun::notify::Notify),
+    /// Prints the names of VMs or nodes that can follow these words.
+    #[command(hide = true)]
+    Names {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        words: Vec<String>,
+    },
+    /// Writes the manual pages into a folder.
+    #[command(hide = true)]
+    Manual { folder: PathBuf },
     /// Prints the completion script of a shell. Example: landfall completions bash > /etc/bash_completion.d/landfall
     Completions {
         /// The shell.

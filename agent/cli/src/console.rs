@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
+use crate::style::Style;
 use landfall_proto::{Class, Refusal};
 
 use landfall_api::shapes::Failure;
@@ -18,6 +19,8 @@ pub struct Console {
     answers: bool,
     /// The format of failures.
     pub(super) failure_format: FailureFormat,
+    /// How text is shown.
+    pub(super) style: Style,
 }
 
 /// The format of failures.
@@ -45,7 +48,8 @@ impl Console {
         let terminals = (stdout.is_terminal(), stderr.is_terminal());
         let answers = io::stdin().is_terminal() && terminals == (true, true);
         let stdin = Box::new(BufReader::new(io::stdin()));
-        Self { answers, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
+        let style = if terminals.0 { Style::of_terminal() } else { Style::default() };
+        Self { answers, style, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
     }
 
     /// Other streams; `terminals` says whether standard output and standard error are terminals.
@@ -57,7 +61,16 @@ impl Console {
     ) -> Self {
         let (stdout_is_terminal, stderr_is_terminal) = terminals;
         let (answers, failure_format) = (terminals == (true, true), FailureFormat::Plain);
-        Self { stdin, stdout, stderr, stdout_is_terminal, stderr_is_terminal, answers, failure_format }
+        Self {
+            stdin,
+            stdout,
+            stderr,
+            stdout_is_terminal,
+            stderr_is_terminal,
+            answers,
+            failure_format,
+            style: Style::default(),
+        }
     }
 
     /// Chooses the format of failures: JSON if a script reads them.
@@ -81,7 +94,7 @@ impl Console {
     /// failure.
     pub(super) fn hint(&mut self, text: &str) {
         if self.stderr_is_terminal {
-            self.message(&format!("{text}\n"));
+            self.message(&self.style.paragraph("", text));
         }
     }
 
@@ -97,12 +110,17 @@ impl Console {
         self.answers && self.failure_format == FailureFormat::Plain
     }
 
+    /// Asks a person for one line; it is empty if the input has ended.
+    pub(super) fn prompt(&mut self, question: &str) -> String {
+        self.message(&format!("{question} "));
+        let mut line = String::new();
+        _ = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
+        line.trim().to_owned()
+    }
+
     /// Asks a person for a yes; anything else is a no, which is a refusal that changed nothing.
     pub(super) fn confirm(&mut self, question: &str) -> Result<(), Refusal> {
-        self.message(&format!("{question} [y/N] "));
-        let mut line = String::new();
-        let read = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
-        if read.is_ok() && ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) {
+        if ["y", "yes"].contains(&self.prompt(&format!("{question} [y/N]")).to_lowercase().as_str()) {
             return Ok(());
         }
         Err(Refusal::new(Class::Refused, "not_confirmed", "nothing was changed").remedy("answer yes, or give --yes"))
@@ -113,8 +131,9 @@ impl Console {
         let text = match self.failure_format {
             FailureFormat::Json => serde_json::to_string(&Failure::from(refusal.clone())).unwrap_or_default() + "\n",
             FailureFormat::Plain => {
-                let remedy = refusal.remedy.as_ref().map_or(String::new(), |remedy| format!("remedy: {remedy}\n"));
-                format!("error: {}\n{remedy}", refusal.message)
+                let remedy =
+                    refusal.remedy.as_ref().map_or(String::new(), |remedy| self.style.paragraph("remedy: ", remedy));
+                self.style.paragraph("error: ", &refusal.message) + &remedy
             }
         };
         self.message(&text);

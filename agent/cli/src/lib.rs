@@ -15,6 +15,7 @@ mod console;
 pub mod demo;
 mod noun;
 mod session;
+mod style;
 mod table;
 
 use std::ffi::OsString;
@@ -35,6 +36,10 @@ use session::{Ended, Session};
 pub trait Hooks {
     /// `landfall agent`: runs the daemon until it is asked to stop.
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>>;
+    /// `landfall agent --no-vm-service`.
+    fn agent_alone(&self, _config: &Path) -> Result<(), Vec<Refusal>> {
+        Err(vec![Refusal::new(Class::Usage, "not_supported", "this program does not offer --no-vm-service")])
+    }
     /// `landfall vm-service`: runs the VM service of the node until it is asked to stop.
     fn vm_service(&self, config: &Path) -> Result<(), Vec<Refusal>>;
     /// `landfall demo`.
@@ -61,6 +66,10 @@ pub struct Demo {
     /// off.
     #[arg(long, conflicts_with_all = ["disk", "fast"])]
     pub libvirt: bool,
+    /// Keeps two sites running instead, and prints the addresses of their pages. Enter kills the first site, and starts
+    /// it again. Default: off.
+    #[arg(long, conflicts_with = "libvirt")]
+    pub web: bool,
 }
 
 /// The command line as clap knows it, with the settings in the help of `settings set`.
@@ -76,11 +85,12 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console,
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     // Chosen before parsing, because a parse error is printed in the same format.
     console.choose_failure_format(asks_for_json(&arguments));
-    let parsed = command(hooks).try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    let parsed = command(hooks).try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
     let outcome = match parsed {
         Ok(cli) => dispatch(cli, console, hooks),
         // Help and version were asked for: they are data.
         Err(text) if !text.use_stderr() => console.data(text.render().to_string().as_bytes()).map_err(Ended::from),
+        Err(error) if is_check(&arguments) => noun::check::unknown(console, &command::usage(&error)),
         Err(error) if console.failure_format == FailureFormat::Plain => {
             console.message(&error.render().to_string());
             return Class::Usage.exit_code();
@@ -94,7 +104,7 @@ fn finish(console: &mut Console, outcome: Result<(), Ended>) -> u8 {
     match outcome {
         // The reader that closed our output has read all that it wanted.
         Ok(()) | Err(Ended::OutputClosed) => 0,
-        Err(Ended::ProblemReported) => Class::Failed.exit_code(),
+        Err(Ended::Exit(code)) => code,
         Err(Ended::Failed(faults)) => {
             for fault in &faults {
                 console.failure(fault);
@@ -105,9 +115,11 @@ fn finish(console: &mut Console, outcome: Result<(), Ended>) -> u8 {
 }
 
 fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ended> {
-    let Cli { socket, output, command } = cli;
+    let Cli { socket, output, wide, command } = cli;
+    console.style.width.take_if(|_| wide);
     match command {
-        Command::Agent(file) => Ok(hooks.agent(&file.config)?),
+        Command::Agent { file, no_vm_service: true } => Ok(hooks.agent_alone(&file.config)?),
+        Command::Agent { file, .. } => Ok(hooks.agent(&file.config)?),
         Command::VmService(file) => Ok(hooks.vm_service(&file.config)?),
         Command::Demo(demo) => Ok(hooks.demo(&demo)?),
         Command::Guest { arguments } => Ok(hooks.guest(&arguments)?),
@@ -115,8 +127,10 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), En
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);
+            script.extend(noun::names::script(shell).bytes());
             Ok(console.data(&script)?)
         }
+        Command::Manual { folder } => Ok(clap_mangen::generate_to(self::command(hooks), folder)?),
         asked => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| {
@@ -145,13 +159,26 @@ async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
         Command::Failover { verb } => noun::failover::run(verb, session).await,
         Command::Doctor(asked) => noun::doctor::run(asked, session).await,
         Command::Network { verb } => noun::network::run(verb, session).await,
-        Command::Agent(_)
+        Command::Status => noun::status::run(session).await,
+        Command::Web { port } => noun::status::web(port, session).await,
+        Command::Metrics => noun::check::metrics(session).await,
+        Command::Check(asked) => noun::check::run(&asked, session).await,
+        Command::Notify(asked) => noun::notify::run(&asked, session).await,
+        Command::Names { words } => noun::names::run(&words, session).await,
+        Command::Agent { .. }
+        | Command::Manual { .. }
         | Command::VmService(_)
         | Command::Demo(_)
         | Command::Guest { .. }
         | Command::Config { .. }
         | Command::Completions { .. } => Ok(()),
     }
+}
+
+/// Whether the command is `check`, whose exit code 2 would mean critical.
+fn is_check(arguments: &[OsString]) -> bool {
+    let nouns = Cli::command();
+    arguments.iter().skip(1).find(|word| nouns.find_subcommand(word).is_some()).is_some_and(|noun| noun == "check")
 }
 
 /// Whether `-o json` is among the arguments, in any of its spellings.

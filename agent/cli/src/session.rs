@@ -1,6 +1,5 @@
 //! One command's exchange with an agent: send the request, wait, print the answer.
 
-use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use super::console::Console;
 use super::table::ToText;
 use landfall_api::client::{Answer, Client, Feed, Message, Patience};
 use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::vm::VmStatus;
 
 /// How a command ended early.
 #[derive(Debug)]
@@ -23,8 +23,8 @@ pub(super) enum Ended {
     Failed(Vec<Refusal>),
     /// Nobody reads its output any more.
     OutputClosed,
-    /// It succeeded, but it reports a problem: the exit code is 1.
-    ProblemReported,
+    /// It has said what there is to say, and ends with this exit code.
+    Exit(u8),
 }
 
 impl From<Refusal> for Ended {
@@ -54,11 +54,27 @@ pub(super) struct Session<'a> {
     client: Client,
     format: Format,
     console: &'a mut Console,
+    /// The route of the VM whose first copy the progress line shows.
+    pub(super) copying: Option<String>,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn new(socket: PathBuf, format: Format, console: &'a mut Console) -> Self {
-        Self { client: Client::new(socket), format, console }
+        Self { client: Client::new(socket), format, console, copying: None }
+    }
+
+    /// The way to the agent.
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Prints what this command has put together itself.
+    pub(super) fn show<T: Serialize + ToText>(&mut self, shape: &T) -> Result<(), Ended> {
+        let text = match self.format {
+            Format::Json => serde_json::to_string(shape).unwrap_or_default() + "\n",
+            Format::Table => shape.text(&self.console.style),
+        };
+        Ok(self.console.data(text.as_bytes())?)
     }
 
     /// The streams.
@@ -67,7 +83,7 @@ impl<'a> Session<'a> {
     }
 
     /// Reads `path`.
-    pub(super) async fn fetch<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, Refusal> {
+    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
         self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?.shape()
     }
 
@@ -119,8 +135,35 @@ impl<'a> Session<'a> {
         patience: Patience,
         doing: &str,
     ) -> Result<Answer, Ended> {
-        let asked = self.client.send(method, path, body, patience);
-        Ok(with_progress(asked, self.console, doing).await?)
+        let goes_on = self.console.can_ask() && method != Method::GET && matches!(patience, Patience::Waiting(_));
+        let (client, begun) = (self.client.clone(), Instant::now());
+        let ended = tokio::select! {
+            answer = client.send(method, path, body, patience) => Some(answer),
+            never = self.show_progress(doing) => match never {},
+            Ok(()) = tokio::signal::ctrl_c(), if goes_on => None,
+        };
+        if begun.elapsed() >= TICK {
+            self.console.progress("");
+        }
+        let Some(answer) = ended else {
+            self.console.hint("Only the waiting has ended: the agent goes on. `landfall vm list` and `landfall event tail` show how far it is.");
+            return Err(Ended::Exit(INTERRUPTED));
+        };
+        Ok(answer?)
+    }
+
+    async fn show_progress(&mut self, doing: &str) -> std::convert::Infallible {
+        let begun = Instant::now();
+        loop {
+            tokio::time::sleep(TICK).await;
+            let copy = match self.copying.as_ref().filter(|_| self.console.can_ask()) {
+                Some(route) => self.fetch::<VmStatus>(route).await.ok().and_then(|vm| vm.copy),
+                None => None,
+            };
+            let line =
+                copy.map_or_else(|| format!("{doing}: {} s", begun.elapsed().as_secs()), crate::amount::progress);
+            self.console.progress(&line);
+        }
     }
 
     /// Prints an answer: as it came, or as tables.
@@ -128,7 +171,7 @@ impl<'a> Session<'a> {
         match self.format {
             Format::Json => Ok(self.console.data(&answer.line())?),
             Format::Table => {
-                let text = answer.shape::<T>()?.text();
+                let text = answer.shape::<T>()?.text(&self.console.style);
                 Ok(self.console.data(text.as_bytes())?)
             }
         }
@@ -147,7 +190,7 @@ impl<'a> Session<'a> {
     ) -> Result<(), Ended> {
         let line = match self.format {
             Format::Json => message.data.clone(),
-            Format::Table => text(&message.shape::<T>()?),
+            Format::Table => self.console.style.times(&text(&message.shape::<T>()?)),
         };
         Ok(self.console.data(format!("{line}\n").as_bytes())?)
     }
@@ -156,23 +199,5 @@ impl<'a> Session<'a> {
 /// The interval of the progress line.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Awaits `work` and shows how long it has taken.
-async fn with_progress<T>(work: impl Future<Output = T>, console: &mut Console, doing: &str) -> T {
-    let begun = Instant::now();
-    let mut work = std::pin::pin!(work);
-    let mut shown = false;
-    loop {
-        tokio::select! {
-            done = &mut work => {
-                if shown {
-                    console.progress("");
-                }
-                return done;
-            }
-            () = tokio::time::sleep(TICK) => {
-                console.progress(&format!("{doing}: {} s", begun.elapsed().as_secs()));
-                shown = true;
-            }
-        }
-    }
-}
+/// The exit code after Ctrl-C, as shells give it.
+const INTERRUPTED: u8 = 130;

@@ -1,12 +1,16 @@
 //! Plain text for people: aligned columns, no colour.
 
-use std::fmt::{Display, Write};
+use crate::style::Style;
+use std::fmt::Display;
 
 /// A shape with a text form for people.
 pub(super) trait ToText {
     /// The text, in whole lines.
-    fn text(&self) -> String;
+    fn text(&self, style: &Style) -> String;
 }
+
+/// The columns that are left to `--wide` if a table is too wide, in this order.
+const SPARE: [&str; 6] = ["UUID", "ROOT", "LAG", "IN SYNC", "SETTINGS", "ROLE"];
 
 /// Rows below a heading.
 #[derive(Debug)]
@@ -25,18 +29,33 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).into());
     }
 
-    /// The table as text: columns two spaces apart, nothing after the last.
-    pub(super) fn text(&self) -> String {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
+    /// The table as text: columns two spaces apart. If it is too wide, spare columns go, and then the widest ones stand
+    /// below their rows.
+    pub(super) fn text(&self, style: &Style) -> String {
+        let rows: Vec<Vec<String>> =
+            self.rows.iter().map(|row| row.iter().map(|cell| style.times(cell)).collect()).collect();
+        let head = &rows[0];
+        let width =
+            |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
+        let mut columns: Vec<(usize, usize)> =
+            (0..head.len()).map(|column| (column, width(column).unwrap_or(0))).collect();
+        let mut below = Vec::new();
+        while style.width.is_some_and(|most| columns.iter().map(|(_, width)| width + 2).sum::<usize>() > most + 2) {
+            let place = |name: &&str| columns.iter().position(|(column, _)| head[*column] == *name);
+            match (SPARE.iter().find_map(place), (1..columns.len()).max_by_key(|at| columns[*at].1)) {
+                (Some(spare), _) => _ = columns.remove(spare),
+                (None, Some(widest)) => below.push(columns.remove(widest).0),
+                (None, None) => break,
+            }
+        }
         let mut text = String::new();
-        for row in &self.rows {
-            let line = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect::<Vec<_>>();
-            text.push_str(line.join("  ").trim_end());
-            text.push('\n');
+        for (number, row) in rows.iter().enumerate() {
+            let cell = |column: usize| row.get(column).map_or("", String::as_str);
+            let line: Vec<String> = columns.iter().map(|(column, width)| format!("{:width$}", cell(*column))).collect();
+            text += &format!("{}\n", line.join("  ").trim_end());
+            for column in below.iter().filter(|column| number > 0 && cell(**column) != "-") {
+                text += &style.paragraph(&format!("  {}: ", head[*column].to_lowercase()), cell(*column));
+            }
         }
         text
     }
@@ -66,14 +85,9 @@ impl Facts {
     }
 
     /// The facts as text.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn text(&self, style: &Style) -> String {
         let width = self.facts.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
-        let mut text = String::new();
-        for (name, value) in &self.facts {
-            // Writing to a String cannot fail.
-            let _ = writeln!(text, "{}", format!("{name:width$}  {value}").trim_end());
-        }
-        text
+        self.facts.iter().map(|(name, value)| style.paragraph(&format!("{name:width$}  "), value)).collect()
     }
 }
 
@@ -119,15 +133,15 @@ mod tests {
         let mut table = Table::new(["NAME", "STATE"]);
         table.row(["é".to_owned(), "up".to_owned()]);
         table.row(["longer name".to_owned(), "-".to_owned()]);
-        assert_eq!(table.text(), "NAME         STATE\né            up\nlonger name  -\n");
+        assert_eq!(table.text(&Style::default()), "NAME         STATE\né            up\nlonger name  -\n");
         let facts = Facts::default().fact("cap", "x").fact("owner", or_dash(None::<u8>)).each("warning", ["a", "b"]);
-        assert_eq!(facts.text(), "cap      x\nowner    -\nwarning  a\nwarning  b\n");
+        assert_eq!(facts.text(&Style::default()), "cap      x\nowner    -\nwarning  a\nwarning  b\n");
     }
 
     #[test]
     fn a_cell_cannot_steer_the_terminal() {
         let mut table = Table::new(["REASON"]);
         table.row(["a\u{1b}[2Jb\nc".to_owned()]);
-        assert_eq!(table.text(), "REASON\na\\u{1b}[2Jb\\nc\n");
+        assert_eq!(table.text(&Style::default()), "REASON\na\\u{1b}[2Jb\\nc\n");
     }
 }

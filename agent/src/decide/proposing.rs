@@ -39,6 +39,7 @@ pub fn speaker(command: &Command) -> Speaker {
         | Command::Yield(_)
         | Command::Mark(_)
         | Command::Raise(..)
+        | Command::Notified(..)
         | Command::Place { .. }
         | Command::Copy { .. }
         | Command::Seed { .. }
@@ -138,7 +139,7 @@ mod tests {
         Resume any           Resync any           Failover any        Network any          Adjust any
         Drain any            Followed any         RetireCa any        Follow any           HalfEnded any
         Raise owner          TakeOver any         RecordFormats sender
-        Measured holder
+        Measured holder      Notified owner
     ";
 
     /// The messages of a file of golden bytes.

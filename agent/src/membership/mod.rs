@@ -117,7 +117,15 @@ fn control_of(node: &Node, papers: &Papers) -> Parts {
     let (replicas, senders) = (Replicas::new(node.clone()), Senders::new(node.clone()));
     let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
     let placements = Placements::default();
-    Parts { node: node.clone(), replicas, senders, failover, placements, papers: papers.clone() }
+    Parts {
+        node: node.clone(),
+        replicas,
+        senders,
+        failover,
+        placements,
+        papers: papers.clone(),
+        watch: Default::default(),
+    }
 }
 
 async fn consensus_of(

@@ -18,6 +18,7 @@ pub mod targets;
 pub mod tasks;
 pub mod vm_list;
 pub mod vm_side;
+pub mod watched;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

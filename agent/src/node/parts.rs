@@ -25,6 +25,8 @@ pub struct Parts {
     pub placements: Placements,
     /// The files of its identity.
     pub papers: Papers,
+    /// What it remembers for its operators.
+    pub watch: super::watched::Watch,
 }
 
 impl Parts {

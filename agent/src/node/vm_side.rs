@@ -24,6 +24,9 @@ use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
 /// seconds, and gossip takes up to two of them.
 pub const STATUS_LIFETIME: Duration = Duration::from_secs(4);
 
+/// How long a start waits for a recovery point that is being read.
+const START_PATIENCE: Duration = Duration::from_secs(100);
+
 /// What the service last said.
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
@@ -121,6 +124,23 @@ impl VmSide {
             bytes < landfall_proto::limits::CONTROL_FRAME_MAX / 2
         };
         notes.filter(|note| vm.map_or_else(|| note.is_finding(), |vm| note.vm == vm)).take_while(fits).collect()
+    }
+
+    /// Starts a VM or shuts it down, and returns once the reports show that.
+    pub async fn power(&self, vm: VmId, on: bool) -> Result<(), Refusal> {
+        let service = self.service()?;
+        let began = self.clock.now();
+        while let Err(refusal) = if on { service.start(vm).await } else { service.shut_down(vm).await } {
+            // A VM is kept off while its disks are read.
+            if refusal.code != "vm_frozen" || self.clock.now().since(began) > START_PATIENCE {
+                return Err(refusal);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
+        let mut reports = self.watch();
+        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
+        Ok(())
     }
 
     /// Takes in a report.

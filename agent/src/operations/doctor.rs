@@ -61,7 +61,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         dialled,
         timeout_at(end, storing::ended(control))
     );
-    facts.noted = noted.unwrap_or_default();
+    facts.noted = [noted.unwrap_or_default(), super::watching::findings(control)].concat();
     match left {
         Ok(Ok(left)) => facts.left = left,
         Ok(Err(_)) | Err(_) => facts.unfinished.push("storage list".to_owned()),
@@ -95,6 +95,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         at: facts.now.into(),
         level: found.first().map_or(Level::Ok, |worst| worst.level),
         checks: facts.checks(),
+        causes: crate::decide::night::causes(&state, &found),
         findings: found,
     })
 }
@@ -106,8 +107,7 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
     let voters = node.consensus.status().voters;
     let candidates = sight::candidates(node, VmId(uuid::Uuid::nil()));
-    let identity = node.calls.endpoint(Alpn::Control).identity();
-    let own = identity.certificate().and_then(|certificate| node.trust.view().expires_at(certificate));
+    let own = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
     Ok(Facts {
         now: node.outside.clock.wall(),
@@ -160,6 +160,12 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
             .collect(),
         ..Facts::default()
     })
+}
+
+/// When this node's certificate expires.
+pub(super) fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
+    let identity = node.calls.endpoint(Alpn::Control).identity();
+    identity.certificate().and_then(|certificate| node.trust.view().expires_at(certificate))
 }
 
 fn answers(state: &State, name: &NodeName, live: impl Fn(&MemberId) -> bool) -> bool {

@@ -17,6 +17,7 @@ use super::failover_status::status_of;
 use super::network;
 use super::planned;
 use crate::decide::failover::loss;
+use crate::decide::night;
 use crate::failover::hand_off;
 use crate::membership::peers;
 use crate::node::parts::Parts;
@@ -45,10 +46,17 @@ struct Prepared {
 /// One verb.
 pub async fn verb(control: &Parts, vm: &VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let id = resolve(&control.node, vm).await?;
+    let action = request.action;
+    carry_out(control, id, request).await.map_err(|refusal| night::refused(&control.node.state(), id, action, refusal))
+}
+
+async fn carry_out(control: &Parts, id: VmId, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let prepared = prepare(control, id, &request).await;
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
-        plan.blockers = blockers.into_iter().map(Into::into).collect();
+        let state = control.node.state();
+        plan.blockers =
+            blockers.into_iter().map(|blocker| night::refused(&state, id, request.action, blocker).into()).collect();
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
     if let Some(blocker) = prepared.blockers.first() {

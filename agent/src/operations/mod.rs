@@ -21,6 +21,7 @@ mod placing;
 mod planned;
 mod points;
 mod policy;
+mod power;
 mod proofs;
 mod reaching;
 mod recovering;
@@ -33,6 +34,9 @@ mod steering;
 mod storing;
 mod time_zone;
 mod vms;
+mod watching;
+
+pub use watching::watch_peers;
 
 use std::sync::Arc;
 
@@ -63,6 +67,7 @@ use landfall_api::shapes::network::{
     NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkMapRule, NetworkSet, NetworkStatus,
 };
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeStatus};
+use landfall_api::shapes::notice::{NoticeDue, NoticePoll};
 use landfall_api::shapes::operations::{Caller, Operations, Stream};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
 use landfall_api::shapes::point::{
@@ -72,7 +77,7 @@ use landfall_api::shapes::seed::{SeedRequest, Seeded};
 use landfall_api::shapes::settings::{Settings, SettingsEvent, SettingsRevision, SettingsSet};
 use landfall_api::shapes::storage::{StorageList, StorageRemoved};
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
-use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector, VmStatus};
+use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus};
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
@@ -244,7 +249,7 @@ impl Operations for Agent {
     }
 
     async fn peer_list(&self) -> Result<Vec<PeerStatus>, Refusal> {
-        Ok(policy::peer_list(&self.control()?.node))
+        Ok(policy::peer_list(&self.control()?))
     }
 
     async fn peer_remove(&self, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
@@ -278,6 +283,26 @@ impl Operations for Agent {
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
         relationships::hand_over(&self.control()?, &vm, request).await
+    }
+
+    async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        power::set(&self.control()?.node, &vm, true).await
+    }
+
+    async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        power::set(&self.control()?.node, &vm, false).await
+    }
+
+    async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
+        power::stop_all(&self.control()?.node).await
+    }
+
+    async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
+        watching::poll(&self.control()?, request).await
+    }
+
+    fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {
+        doctor::certificate_expiry(&self.control().ok()?.node).map(Into::into)
     }
 
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {

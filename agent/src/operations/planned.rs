@@ -14,8 +14,7 @@ use landfall_vm::naming;
 pub(super) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
     let Some(primary) = state.primaries.get(&vm) else {
         let refusal = Refusal::new(Class::NotFound, "no_primary", format!("VM {vm} is not a primary of this cluster"));
-        let remedy = "run the command in the primary's cluster; if that is lost, run `landfall failover unplanned VM` \
-            in the replica's cluster";
+        let remedy = "run the command in the primary's cluster";
         return blockers.push(refusal.field("vm").remedy(remedy));
     };
     plan.node = primary.sender.map(|member| name(state, member));
@@ -56,6 +55,11 @@ pub(super) async fn prepare_there(
     blockers: &mut Vec<Refusal>,
 ) {
     let Some(primary) = state.primaries.get(&vm).filter(|_| !state.departures.contains(&vm)) else { return };
+    if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
+        let remedy = crate::decide::night::remedy(state, vm).unwrap_or_default();
+        plan.warnings
+            .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
+    }
     match ask_there(node, state, primary).await {
         There::Kept(refusal) => blockers.push(refusal),
         There::Silent => {

@@ -28,6 +28,7 @@ use crate::membership::join;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
+use crate::node::parts::Parts;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
@@ -274,8 +275,16 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
 }
 
 /// The peers, by CAP.
-pub fn peer_list(node: &Node) -> Vec<PeerStatus> {
-    node.state().peers.values().map(|peer| peer_status(node, peer)).collect()
+pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
+    let status = |peer: &Peer| {
+        let mut status = peer_status(node, peer);
+        if let Some(since) = watch.silent_since(&peer.list.cap) {
+            (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
+            status.health_reasons.push(crate::decide::night::silent_peer(&peer.list.cap, since).message);
+        }
+        status
+    };
+    node.state().peers.values().map(status).collect()
 }
 
 fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
@@ -288,6 +297,7 @@ fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
         ca_key: landfall_proto::authority::ca_fingerprint(peer.line.newest()).into(),
         position: peer.list.position,
         confirmed_at: peer.confirmed_at.into(),
+        silent_since: None,
         members: peer
             .list
             .members

@@ -9,12 +9,12 @@ use landfall_store::State;
 
 use super::census::{census, copies, figures, name, newest, resolve};
 use super::{failed_over, places};
-use crate::decide::failover;
 use crate::decide::health::{self, ReplicaReports, Verdict};
 use crate::decide::points::recoverable_rpo;
+use crate::decide::{failover, night};
 use crate::failover::hand_off::run_figures;
 use crate::node::parts::Parts;
-use landfall_api::shapes::vm::{DiskStatus, PointMark, VmDetail, VmRole, VmSelector, VmState, VmStatus};
+use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
 use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
@@ -72,6 +72,11 @@ fn blank(vm: &VmSpec, role: VmRole, verdict: Verdict) -> VmStatus {
         recoverable_rpo_seconds: None,
         sent_bytes: 0,
         wire_bytes: 0,
+        interval_seconds: None,
+        copy: None,
+        totals: None,
+        last_tested_at: None,
+        last_verified_at: None,
     }
 }
 
@@ -112,7 +117,15 @@ pub(super) async fn primary_status(
         recoverable_rpo_seconds: age,
         sent_bytes: sender.as_ref().map_or(0, |sender| sender.traffic.sent_bytes),
         wire_bytes: sender.as_ref().map_or(0, |sender| sender.traffic.wire_bytes),
-        ..blank(&primary.vm, VmRole::Primary, verdict)
+        interval_seconds: Some(primary.frequency.into()),
+        copy: sender.as_ref().and_then(|sender| sender.reading.0.copy),
+        totals: sender.as_ref().map(|sender| SenderTotals {
+            missed_cycles: sender.missed_cycles,
+            failures: sender.reading.0.failures,
+            frozen_micros: sender.reading.0.frozen_micros,
+            pending_bytes: sender.in_flight.map_or(0, |flight| flight.bytes),
+        }),
+        ..blank(&primary.vm, VmRole::Primary, night::at_primary(state, primary.vm.id, verdict))
     };
     (status, sender)
 }
@@ -136,6 +149,7 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
     let verdict = health::of_failed_over(replica.vm.id, run.as_ref(), verdict);
     let verdict = failover::at_unknown(replica.vm.id, state.unknown_rights.get(&replica.vm.id), verdict);
     let lost = holder.as_ref().and_then(|holder| recoverable_rpo(&holder.points, now));
+    let verdict = night::at_replica(state, replica, control.watch.silent_since(&replica.primary), lost, verdict);
     let newest = holder.as_ref().and_then(|holder| newest(&holder.points)).cloned();
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
@@ -150,6 +164,14 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
         recoverable_rpo_seconds: lost,
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
         wire_bytes: holder.as_ref().map_or(0, |holder| holder.received.wire_bytes),
+        interval_seconds: Some(replica.frequency.into()),
+        last_tested_at: replica.tested_at.map(Into::into),
+        last_verified_at: holder
+            .iter()
+            .flat_map(|holder| &holder.points)
+            .filter_map(|point| point.verified_at)
+            .max()
+            .map(Into::into),
         ..blank(&replica.vm, VmRole::Replica, verdict)
     };
     (status, holder)

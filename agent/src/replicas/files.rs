@@ -161,7 +161,7 @@ fn local_image(image: &Image) -> Option<LocalImage> {
 }
 
 /// What an image takes of the file system, with everything below it; `None` where that cannot be said. Blocks.
-fn allocated(image: &Image) -> Option<u64> {
+pub(crate) fn allocated(image: &Image) -> Option<u64> {
     let files: Vec<PathBuf> = if image.format == ImageFormat::Qcow2 {
         let (layers, base) = qcow2::chain(&image.path).ok()?;
         layers.into_iter().map(|layer| layer.path).chain(base).collect()

@@ -53,6 +53,7 @@ impl Sender {
         let overdue = self.application_interval().is_some_and(|every| line.application.is_overdue(every, at));
         self.figures.send_modify(|figures| {
             let reading = &mut figures.reading.0;
+            reading.frozen_micros += micros;
             reading.application_overdue = failure.clone().filter(|_| overdue);
             // The same failure over and over says no more than its last time.
             reading.guest_freezes.pop_if(|last| failure.is_some() && last.failure == failure);

@@ -21,6 +21,7 @@ mod moved;
 mod parcel;
 pub mod places;
 mod prepare;
+mod progress;
 pub mod record;
 pub mod room;
 pub mod session;
@@ -209,7 +210,7 @@ impl Sender {
             };
             line.session = None;
             self.tally.save(&self.workshop.folder).await;
-            tracing::info!(vm = %self.primary.vm.name, ?trouble, failures, "sending failed");
+            self.log_failure(&trouble.refusal(), failures);
             match trouble {
                 Trouble::Moved(to) if redirects < REDIRECTS => {
                     redirects += 1;
@@ -243,6 +244,7 @@ impl Sender {
             self.figures.send_modify(|figures| {
                 figures.activity = "retrying".to_owned();
                 figures.fault = Some(fault);
+                figures.reading.0.failures += u64::from(!held);
             });
             // A notice that the replica has moved, or is no longer paused, ends the wait.
             let moved = self.heard.wait_for(|heard| {
@@ -257,6 +259,13 @@ impl Sender {
                 let told = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
                 self.node.events.record(Happening::warning("sending_failed", told).vm(self.primary.vm.id));
             }
+        }
+    }
+
+    /// One line for a fault, however often it is met.
+    fn log_failure(&self, fault: &Refusal, failures: u32) {
+        if self.figures.borrow().fault.as_ref() != Some(fault) {
+            tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {fault}");
         }
     }
 

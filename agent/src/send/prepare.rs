@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 
 use super::capture::{Base, Workshop, blocking, nanos};
 use super::parcel::{Parcel, Purpose, Wrapper};
+use super::progress::Progress;
 use super::record::PointContent;
 use super::reshape::turned;
 use super::room;
@@ -75,9 +76,11 @@ pub(super) async fn base(
     };
     let (mut scans, mut written) = (Vec::new(), Written::default());
     written.since = set_mark(&sender.node, sender.primary.vm.id, session.newest).await?;
+    let progress = &Progress::begin(sender, &report.images).await?;
     for (number, disk) in (0u16..).zip(&disks) {
         let origin = Origin::of(&sender.node, &report, disk).await?;
-        let subject = Subject { number, disk, origin, run: report.run, stopped: report.state == VmState::Stopped };
+        let subject =
+            Subject { number, disk, origin, run: report.run, progress, stopped: report.state == VmState::Stopped };
         let whole = make_ready(sender, session, subject, &mut written).await?;
         scans.extend(whole.map(|scan| (disk.target.clone(), scan)));
     }
@@ -137,6 +140,7 @@ struct Subject<'a> {
     disk: &'a DiskSpec,
     origin: Origin,
     run: u64,
+    progress: &'a Progress,
     stopped: bool,
 }
 
@@ -254,7 +258,7 @@ async fn fill(
     subject: Subject<'_>,
     pass: Pass,
 ) -> Result<Option<LastScan>, Trouble> {
-    let Subject { number, disk, origin, run, stopped } = subject;
+    let Subject { number, disk, origin, run, stopped, progress } = subject;
     let (workshop, clock, spec) = (sender.workshop.clone(), sender.node.outside.clock.clone(), disk.clone());
     let (ahead, mut extents) = mpsc::channel::<Parcel>(EXTENTS_AHEAD);
     let mut wrapper = Wrapper::new(Purpose::Fill, sender.node.state().resolved_settings().compression);
@@ -285,7 +289,9 @@ async fn fill(
         Ok(whole)
     }));
     while let Some(parcel) = extents.recv().await {
+        let bytes = parcel.content;
         session.carry(parcel, None).await?;
+        progress.sent(bytes);
     }
     match reading.await {
         Ok(done) => Ok(done?),

@@ -225,7 +225,8 @@ impl Senders {
 
     fn start(&self, state: &State, primary: &Primary, before: Option<SenderFigures>) -> Result<Running, Refusal> {
         let broker = self.broker(state, &primary.to)?;
-        let before = before.filter(|before| before.epoch == primary.sender_epoch).unwrap_or_default();
+        let mut before = before.filter(|before| before.epoch == primary.sender_epoch).unwrap_or_default();
+        before.reading.0.copy = None;
         let first = SenderFigures {
             epoch: primary.sender_epoch,
             activity: "starting".to_owned(),

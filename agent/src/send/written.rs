@@ -149,6 +149,9 @@ impl Sender {
             });
             figures.frozen_micros = captured.stood_still_micros;
             figures.reading.0.disks = captured.readings;
+            if captured.method != FreezeMethod::Off {
+                figures.reading.0.frozen_micros += captured.stood_still_micros;
+            }
         });
         line.record.scans = captured.scans;
         line.flight = Some(captured.change_set);

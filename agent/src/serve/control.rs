@@ -137,10 +137,7 @@ impl Parts {
             ControlRequest::AwaitSettings(revision) => await_settings(node, revision).await,
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
             ControlRequest::VmsAfter(_, after) => vms_after(node, after),
-            ControlRequest::Confirm => match (node.owner.acting(), node.state().applied) {
-                (Some(term), position) => ControlAnswer::Confirmed { term, position },
-                (None, _) => ControlAnswer::Refused(no_quorum()),
-            },
+            ControlRequest::Confirm => confirm(node),
             ControlRequest::Prove { vm, point, begin } => {
                 let proof = Box::pin(self.replicas.prove(vm, point, begin)).await;
                 proof.map_or_else(ControlAnswer::Refused, ControlAnswer::Proof)
@@ -157,6 +154,7 @@ impl Parts {
             }
             ControlRequest::Seed { vm, folder, import } => self.seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
+            ControlRequest::Power(_, vm, on) => power(node, vm, on).await,
             ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, node.vms.notes(vm).await),
             ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,
             ControlRequest::Stored(_, after) => self.stored(after).await,
@@ -223,6 +221,17 @@ fn not_for_peers() -> Refusal {
 fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
     let (vms, more) = vm_list::page(node.vms.local(), after);
     ControlAnswer::VmsAfter(Form, vms, more)
+}
+
+fn confirm(node: &Node) -> ControlAnswer {
+    match (node.owner.acting(), node.state().applied) {
+        (Some(term), position) => ControlAnswer::Confirmed { term, position },
+        (None, _) => ControlAnswer::Refused(no_quorum()),
+    }
+}
+
+async fn power(node: &Node, vm: VmId, on: bool) -> ControlAnswer {
+    node.vms.power(vm, on).await.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
 fn not_for_members() -> Refusal {

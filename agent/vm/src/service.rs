@@ -89,6 +89,11 @@ pub trait VmService: Send + Sync + 'static {
     /// Stops a VM.
     async fn stop(&self, vm: VmId) -> Result<(), Refusal>;
 
+    /// Stops a VM for an operator: its guest is asked to shut down, and gets the time for it.
+    async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
+        self.stop(vm).await
+    }
+
     /// Brings all disks of a VM to one instant, readable until [`VmService::thaw`] or for `hold`, whichever is first.
     ///
     /// A running VM stands still only as long as the method needs: while copies are made ([`FreezeMethod::Cloned`]) or

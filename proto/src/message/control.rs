@@ -232,6 +232,8 @@ pub enum ControlRequest {
     Notes(Form<3>, Option<VmId>),
     /// This VM has come from you to me: give me its indexes.
     Index(Form<3>, VmId, IndexRequest),
+    /// Start this VM of yours; with `false`, shut it down.
+    Power(Form<3>, VmId, bool),
 }
 
 /// What the primary's cluster wants of the replica's.

@@ -22,6 +22,23 @@ pub struct ReadingFigures {
     pub application_overdue: Option<String>,
     /// Why a disk that the VM has gained is not replicated.
     pub left_out: Option<Refusal>,
+    /// How far the first copy is, while it is sent.
+    pub copy: Option<CopyProgress>,
+    /// Tries that failed since this sender began.
+    pub failures: u64,
+    /// For how long the VM or its file systems were frozen since then.
+    pub frozen_micros: u64,
+}
+
+/// How far a first copy is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyProgress {
+    /// Content that was sent.
+    pub done_bytes: u64,
+    /// What the images take of their file system: about what is to be sent.
+    pub total_bytes: u64,
+    /// The average so far.
+    pub bytes_per_second: u64,
 }
 
 /// How one disk was read.

@@ -357,6 +357,8 @@ pub enum Command {
         /// Bytes of the file system.
         bytes: u64,
     },
+    /// Operators were notified of these conditions.
+    Notified(Form<3>, super::notified::Notified),
 }
 
 /// What a command gave.

@@ -12,6 +12,7 @@ mod command;
 mod compression;
 mod member;
 mod network;
+pub mod notified;
 mod promotion;
 mod relationship;
 mod right;

@@ -40,6 +40,7 @@ const TABLE: &str = "
     DropBranch       M W . . . . . . .
     Files            M W . . . . . . .
     Stored           M W . . . . . . .
+    Power            M W . . . . . . .
     Renew            M W . . . . . . .
     RotateCa         M W . . . . . . .
     KeepCa           M . . . . . . . .

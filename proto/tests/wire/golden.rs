@@ -27,7 +27,8 @@ use landfall_proto::message::index::{IndexAnswer, IndexPart, IndexRequest};
 use landfall_proto::message::join::{self, Ask, Invitation, JoinAnswer, JoinRequest};
 use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
-use landfall_proto::message::reading::{DiskReading, GuestFreeze, Note, ReadingFigures};
+use landfall_proto::message::reading::{CopyProgress, DiskReading, GuestFreeze, Note, ReadingFigures};
+use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
     DepartureState, DiskSpec, FailoverKind, FailoverStep, Family, Found, Frequency, HandOff, Handover, Joiner, Launch,
@@ -429,7 +430,7 @@ fn commands() -> Vec<Command> {
     commands
 }
 
-fn second_level() -> [Command; 6] {
+fn second_level() -> [Command; 7] {
     let takes_over = Command::TakeOver {
         form: Form,
         vm: Box::new(spec()),
@@ -454,7 +455,9 @@ fn second_level() -> [Command; 6] {
     };
     let records = Command::RecordFormats { form: Form, vm: vm(), formats: formats() };
     let measures = Command::Measured { form: Form, vm: vm(), epoch: epoch(4), bytes: 2 << 30 };
-    [Command::Raise(Form, Level(2)), takes_over, places, enables, records, measures]
+    let conditions = [("node_down r2".to_owned(), UnixMillis(1))].into();
+    let notified = Command::Notified(Form, Notified { at: UnixMillis(2), reminders: 3, conditions });
+    [Command::Raise(Form, Level(2)), takes_over, places, enables, records, measures, notified]
 }
 
 fn ca_commands() -> [Command; 5] {
@@ -677,6 +680,7 @@ fn control_requests() {
         ControlRequest::Stored(Form, Some(vm())),
         ControlRequest::VmsAfter(Form, Some(vm())),
         ControlRequest::Notes(Form, Some(vm())),
+        ControlRequest::Power(Form, vm(), true),
         ControlRequest::Index(Form, vm(), IndexRequest::Roots(Root([1; 32]))),
         ControlRequest::Index(
             Form,
@@ -767,6 +771,9 @@ fn an_older_agent_gets_figures_without_what_level_3_has_added() {
         guest_freezes: vec![GuestFreeze { at: UnixMillis(2), micros: 3, failure: Some("no agent".into()) }],
         application_overdue: Some("no agent".into()),
         left_out: Some(Refusal::not_found("disk", "vdb")),
+        copy: Some(CopyProgress { done_bytes: 4, total_bytes: 5, bytes_per_second: 6 }),
+        failures: 7,
+        frozen_micros: 8,
     };
     let new = with(Consistency::Application, reading);
     let older: SenderFigures = codec::decode(&codec::encode_answer(&new, Level(2)).unwrap()).unwrap();

@@ -43,6 +43,8 @@ pub enum Kind {
     Daily,
     /// Mbit/s by the time of the week, in the cluster's time zone.
     Bandwidth,
+    /// Mail addresses.
+    Recipients,
 }
 
 /// One setting.
@@ -65,7 +67,7 @@ impl Declaration {
     pub fn since(&self) -> Level {
         match self.key {
             TIME_ZONE => Level(2),
-            "application_points" => Level(3),
+            "application_points" | "notify_mail" | "notify_after" => Level(3),
             _ => Level::FIRST,
         }
     }
@@ -256,6 +258,21 @@ pub const DECLARATIONS: &[Declaration] = &[
         hyper_v: "",
         prose: "How fast a node reads recovery points back automatically, in MiB/s; 0 turns this off. It pauses while \
                 a failover or a copy reads the replica.",
+    },
+    Declaration {
+        key: "notify_mail",
+        kind: Kind::Recipients,
+        default: None,
+        hyper_v: "",
+        prose: "Who gets a mail when something needs attention, and when it is over. Set it at both sites: each reports \
+                that the other is silent. The nodes need a sendmail program; `landfall notify --test` tries it.",
+    },
+    Declaration {
+        key: "notify_after",
+        kind: Kind::Span { least: Duration::from_secs(1), most: HOUR },
+        default: Some("5m"),
+        hyper_v: "",
+        prose: "How long a condition lasts before it is reported, and how long it is gone before it counts as over.",
     },
     Declaration {
         key: "placement",

@@ -57,6 +57,10 @@ pub struct Settings {
     pub copies: usize,
     /// How far apart older points are.
     pub point_interval: Duration,
+    /// Who gets mail.
+    pub notify_mail: Option<String>,
+    /// How long a condition lasts before that.
+    pub notify_after: Duration,
     /// How far apart application-consistent points are; `None` if there are none.
     pub application_points: Option<Duration>,
     /// How long a point goes unread.
@@ -99,6 +103,8 @@ impl Settings {
             apply_vm_limit: Some(count("apply_vm_limit")).filter(|limit| *limit > 0),
             copies: count("copies").max(1),
             point_interval: span("point_interval"),
+            notify_mail: effective(values, "notify_mail"),
+            notify_after: span("notify_after"),
             application_points: Some(Duration::from_secs(count("application_points") as u64 * 3600))
                 .filter(|every| !every.is_zero()),
             scrub_interval: span("scrub_interval"),

@@ -136,6 +136,7 @@ impl Kind {
             Self::Bandwidth => {
                 return Bandwidth::read(text).map(|limit| limit.to_string()).map_err(Fault::Because);
             }
+            Self::Recipients => recipients(text),
             Self::Storage => text.parse::<StorageName>().ok().map(|name| name.as_str().to_owned()),
         };
         checked.ok_or(Fault::NotAllowed)
@@ -160,9 +161,20 @@ impl Kind {
                  else=unlimited"
                     .to_owned()
             }
+            Self::Recipients => "mail addresses without names, separated by commas, such as ops@example.com".to_owned(),
             Self::Storage => "the name of a storage location of the nodes' files, such as default".to_owned(),
         }
     }
+}
+
+/// Addresses as they stand in a header. Nothing in them can be an option, a file or a program for sendmail.
+fn recipients(text: &str) -> Option<String> {
+    let all: Vec<&str> = text.split([',', ';', ' ']).filter(|address| !address.is_empty()).collect();
+    let is_address = |address: &&str| {
+        address.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@.-_+'=".contains(&byte))
+    };
+    (!all.is_empty() && text.len() <= 400 && all.iter().all(is_address)).then(|| all.join(", "))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use landfall_proto::id::{Fqdn, MemberId, Position, Revision, VmId};
 use landfall_proto::level::{Form, Level};
+use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, Addresses, Answer, AuthorizationEntry, Departure, Found, LogMark, Member, NetworkRule, Peer, Primary,
     Promotion, PromotionId, Replica, Return, Rival, TestRun, Ticket, UnknownRight,
@@ -77,6 +78,7 @@ enum Row {
     Farewell(VmId, Fqdn, Farewell),
     Home(VmId, Vec<Adapter>),
     Level(Form<2>, Level),
+    Notified(Form<3>, Notified),
 }
 
 impl State {
@@ -124,8 +126,11 @@ impl State {
         let marks = self.marks.iter().map(|(member, mark)| Row::Mark(*member, *mark));
         // A cluster of the first level has snapshots that its oldest member reads.
         let level = (self.level > Level::FIRST).then_some(Row::Level(Form, self.level));
+        let notified =
+            (*self.notified != Notified::default()).then(|| Row::Notified(Form, Notified::clone(&self.notified)));
         let cluster = level
             .into_iter()
+            .chain(notified)
             .chain(members)
             .chain(drained)
             .chain(marks)
@@ -206,6 +211,7 @@ impl State {
             Row::Drained(member) => drop(self.drained.insert(member)),
             Row::Restored(member, at) => self.restored.put(member, at),
             Row::Farewell(vm, cap, row) => self.farewells.put((vm, cap), row),
+            Row::Notified(_, notified) => self.notified = notified.into(),
             Row::Level(_, level) => self.level = level,
             Row::Home(vm, adapters) => self.homes.put(vm, adapters),
             Row::Mark(member, mark) => self.marks.put(member, mark),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use landfall_proto::id::{MemberId, Term};
 use landfall_proto::level::Level;
+use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{Answer, CaLine, CapAddress, Found, Outcome};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -26,6 +27,15 @@ pub(super) fn check_own(cap: Option<&CapAddress>, control: SocketAddr, data: Soc
 }
 
 impl State {
+    pub(super) fn record_notified(&mut self, notified: &Notified) -> Answer {
+        if !notified.fits() {
+            let remedy = format!("give at most {0} conditions with names of at most {0} bytes", Notified::MAX);
+            return Err(Refusal::invalid("conditions", &notified.conditions.len().to_string(), &remedy));
+        }
+        self.notified = notified.clone().into();
+        Ok(Outcome::Done)
+    }
+
     /// The first command of a cluster; the same one again changes nothing.
     pub(super) fn found_cluster(&mut self, entry: Entry, found: &Found) -> Answer {
         if let Some(present) = &self.found {

@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, PrimaryPattern, Revision, Term, UnixMillis, VmId};
 use landfall_proto::level::{Level, Since};
+use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, Addresses, Answer, AuthorizationEntry, CapAddress, Command, Departure, Found, LogMark, Member, MemberList,
     Outcome, Peer, Primary, Promotion, PromotionId, Proposal, Replica, Return, Rival, Subnet, TestRun, Ticket, Timing,
@@ -98,6 +99,8 @@ pub struct State {
     pub primaries: Table<VmId, Primary>,
     /// For VMs that are no longer replicated: the clusters that have yet to be notified.
     pub farewells: Table<(VmId, Fqdn), Farewell>,
+    /// What operators were notified of.
+    pub notified: Arc<Notified>,
     /// Client sessions, by their random id.
     pub sessions: Table<u128, Session>,
     /// Replicas that are failed over.
@@ -193,8 +196,7 @@ impl State {
             Command::AddTicket(ticket) => self.add_ticket(entry, ticket),
             Command::RevokeTicket(id) => self.revoke_ticket(*id),
             Command::Join { ticket, key, node, fqdn, control, data } => {
-                let newcomer = member::Newcomer { key: *key, node, fqdn, control: *control, data: *data };
-                self.join(entry, *ticket, &newcomer)
+                self.join(entry, *ticket, &member::Newcomer { key: *key, node, fqdn, control: *control, data: *data })
             }
             Command::Readdress { member, control, data } => self.readdress(entry, *member, *control, *data),
             Command::Remove(member) => self.remove_member(entry, *member),
@@ -232,6 +234,7 @@ impl State {
                 self.enable(entry, to, request)
             }
             Command::Measured { form: _, vm, epoch, bytes } => self.measured(*vm, *epoch, *bytes),
+            Command::Notified(_, notified) => self.record_notified(notified),
             Command::RecordFormats { form: _, vm, formats } => self.record_formats(*vm, formats),
             Command::Adjust { vm, frequency, recovery_points, limit } => {
                 self.adjust(*vm, *frequency, *recovery_points, limit.as_ref())

@@ -43,7 +43,7 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
                 complained = false;
                 let (Some(slot), Ok(peer)) = (slots.open(), stream.peer_cred()) else { continue };
                 let caller = Caller { uid: peer.uid(), pid: peer.pid() };
-                if is_allowed(&caller) {
+                if socket.is_shared || is_allowed(&caller) {
                     connections.spawn(connection(stream, slot, caller, router.clone(), ending.clone()));
                 } else {
                     operations.stranger_refused(caller);

@@ -10,7 +10,7 @@ use crate::shapes::Failure;
 
 /// A refusal on its way out, with the HTTP status where its class alone does not say it.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(crate) struct Refused {
     refusal: Refusal,
     status: StatusCode,
 }
@@ -30,7 +30,7 @@ impl From<Refusal> for Refused {
 
 impl Refused {
     /// `refusal` under a more exact status than its class has.
-    pub(super) fn under(status: StatusCode, refusal: Refusal) -> Self {
+    pub(crate) fn under(status: StatusCode, refusal: Refusal) -> Self {
         Self { refusal, status }
     }
 

@@ -14,12 +14,13 @@
 //! answer.
 
 mod accepting;
-mod answer;
+pub(crate) mod answer;
 mod ask;
 mod feed;
 mod limits;
 mod routes;
 mod socket;
+pub(crate) mod tcp;
 
 pub use accepting::serve;
 pub use limits::KEEP_ALIVE;

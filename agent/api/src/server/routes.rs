@@ -26,6 +26,7 @@ use crate::shapes::cluster::{ClusterInit, ClusterJoin, ClusterLeave, ClusterReco
 use crate::shapes::event::EventQuery;
 use crate::shapes::failover::FailoverRequest;
 use crate::shapes::network::{NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkSet};
+use crate::shapes::notice::NoticePoll;
 use crate::shapes::peer::{PeerAccept, PeerInvite};
 use crate::shapes::point::{PointDiff, PointExport, PointVerify};
 use crate::shapes::seed::SeedRequest;
@@ -138,6 +139,11 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
         .route("/v1/network/map/remove", post(network_map_remove))
         .route("/v1/storage", get(storage_list))
         .route("/v1/storage/{vm}", axum::routing::delete(storage_remove))
+        .route("/v1/vms/{vm}/start", post(vm_start))
+        .route("/v1/vms/{vm}/stop", post(vm_stop))
+        .route("/v1/vm-service/stop-vms", post(vm_stop_all))
+        .route("/v1/notices", post(notice_poll))
+        .route("/metrics", get(async |State(api): State<Api>| crate::metrics::answer(State(api.operations)).await))
         .route("/v1/doctor", get(doctor))
         .route("/v1/events", get(event_tail))
         .route("/v1/vm-service/applied", put(vm_service_applied))
@@ -217,11 +223,12 @@ macro_rules! named_and_awaited {
 
 plain! {
     cluster_status; token_list; node_list; broker_status; settings_show; settings_history; authorization_list; peer_list;
-    vm_list; network_map_list; storage_list;
+    vm_list; vm_stop_all; network_map_list; storage_list;
 }
 
 asked! {
     cluster_init(Ask<ClusterInit>);
+    notice_poll(Ask<NoticePoll>);
     cluster_join(Ask<ClusterJoin>);
     cluster_leave(Ask<ClusterLeave>);
     cluster_recover(Ask<ClusterRecover>);
@@ -239,7 +246,7 @@ asked! {
 
 named! {
     token_revoke; node_show; node_restore; authorization_preview; authorization_remove; peer_remove; vm_show; vm_locate;
-    vm_pause; vm_resume; vm_resync; vm_reset_statistics; point_list; failover_status; network_show;
+    vm_pause; vm_resume; vm_resync; vm_start; vm_stop; vm_reset_statistics; point_list; failover_status; network_show;
     storage_remove;
 }
 

@@ -21,6 +21,8 @@ use super::limits::BACKLOG;
 #[derive(Debug)]
 pub struct LocalSocket {
     pub(super) listener: UnixListener,
+    /// Whether a group may use it: then the file's mode alone decides who connects.
+    pub(super) is_shared: bool,
     path: PathBuf,
     /// Device and inode of the socket file, so that only our own is removed.
     identity: (u64, u64),
@@ -48,7 +50,20 @@ impl LocalSocket {
         listen(&socket, BACKLOG).map_err(|error| failed("listen on", path, &error.into()))?;
         let file = fs::symlink_metadata(path).map_err(|error| failed("inspect", path, &error))?;
         let listener = UnixListener::from_std(socket.into()).map_err(|error| failed("serve", path, &error))?;
-        Ok(Self { listener, path: path.to_owned(), identity: (file.dev(), file.ino()), _lock: lock })
+        Ok(Self { listener, path: path.to_owned(), identity: (file.dev(), file.ino()), _lock: lock, is_shared: false })
+    }
+
+    /// Lets the members of the group `name` use it, if this machine has that group.
+    pub fn share_with(&mut self, name: &str) -> Result<(), Refusal> {
+        // Not by the C library, whose look-ups a static program does not have.
+        let groups = fs::read_to_string("/etc/group").unwrap_or_default();
+        let number = |line: &str| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok();
+        let Some(group) = groups.lines().find_map(number) else { return Ok(()) };
+        std::os::unix::fs::chown(&self.path, None, Some(group))
+            .and_then(|()| fs::set_permissions(&self.path, Permissions::from_mode(0o660)))
+            .map_err(|error| failed("share", &self.path, &error))?;
+        self.is_shared = true;
+        Ok(())
     }
 
     /// Where it is.

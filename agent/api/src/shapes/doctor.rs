@@ -45,4 +45,14 @@ pub struct DoctorReport {
     pub checks: u32,
     /// What is wrong, the worst first.
     pub findings: Vec<Finding>,
+    /// The same without those that only follow from another one, in the order in which to act.
+    #[serde(default)]
+    pub causes: Vec<Finding>,
+}
+
+impl DoctorReport {
+    /// What people are shown: the causes, which an older agent does not name.
+    pub fn shown(&self) -> &[Finding] {
+        if self.causes.is_empty() { &self.findings } else { &self.causes }
+    }
 }

@@ -31,6 +31,8 @@ use super::token::*;
 use super::vm::*;
 use super::vm_set::VmSet;
 use super::{Caller, Operations, Stream, WaitSeconds, samples};
+use crate::shapes::notice::{NoticeDue, NoticePoll};
+use crate::shapes::vm::VmPower;
 use landfall_vm::attach::status::*;
 
 /// What it was asked, in order: the operation and its arguments.
@@ -187,6 +189,18 @@ impl Operations for Fake {
         self.gate.acquire().await.unwrap().forget();
         self.moved.add_permits(1);
         answer
+    }
+    async fn vm_start(&self, _: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        Ok(Vec::new())
+    }
+    async fn vm_stop(&self, _: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        Ok(Vec::new())
+    }
+    async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
+        Ok(Vec::new())
+    }
+    async fn notice_poll(&self, _: NoticePoll) -> Result<NoticeDue, Refusal> {
+        Ok(NoticeDue::default())
     }
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
         self.called("vm_pause", vm.to_string(), samples::vm_detail())

@@ -26,6 +26,9 @@ use super::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus
 use super::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector, VmStatus};
 use super::vm_set::VmSet;
 use super::wait::WaitSeconds;
+use crate::shapes::Utc;
+use crate::shapes::notice::{NoticeDue, NoticePoll};
+use crate::shapes::vm::VmPower;
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
 /// A stream of events. It ends when there will be no more; an error is its last item.
@@ -184,6 +187,27 @@ pub trait Operations: Send + Sync + 'static {
     /// Looks for faults of this node, its cluster and its peers, for so long at most.
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal>;
 
+    /// Starts a VM on the node that has it.
+    async fn vm_start(&self, _vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        Err(not_supported())
+    }
+    /// Shuts a VM down.
+    async fn vm_stop(&self, _vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
+        Err(not_supported())
+    }
+    /// Shuts all VMs of this node down.
+    async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
+        Err(not_supported())
+    }
+    /// What operators are to be notified of by this node.
+    async fn notice_poll(&self, _request: NoticePoll) -> Result<NoticeDue, Refusal> {
+        Err(not_supported())
+    }
+    /// When this node's certificate expires.
+    fn certificate_expiry(&self) -> Option<Utc> {
+        None
+    }
+
     /// Past events, oldest first, then new ones. A slow reader misses events, and sees it by their ids.
     async fn event_tail(&self, query: EventQuery) -> Result<Stream<Event>, Refusal>;
 
@@ -194,4 +218,8 @@ pub trait Operations: Send + Sync + 'static {
     async fn vm_service_applied(&self, applied: VmServiceApplied) -> Result<(), Refusal>;
     /// The VM service says what runs here.
     async fn vm_service_status(&self, status: VmServiceStatus) -> Result<(), Refusal>;
+}
+
+fn not_supported() -> Refusal {
+    Refusal::new(landfall_proto::Class::Refused, "not_supported", "this agent does not offer that")
 }

@@ -64,6 +64,9 @@ pub struct PeerStatus {
     pub confirmed_at: Utc,
     /// Its members.
     pub members: Vec<PeerMember>,
+    /// Since when none of them answers this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_since: Option<Utc>,
 }
 
 /// A member of a peer.

@@ -140,6 +140,7 @@ pub fn disabled() -> VmDisabled {
 
 pub fn peer_status() -> PeerStatus {
     PeerStatus {
+        silent_since: None,
         cap: name("p-broker-cap.contoso.com"),
         cluster: name("Cluster-P"),
         health: Health::Normal,
@@ -192,6 +193,11 @@ pub fn vm_status() -> VmStatus {
         recoverable_rpo_seconds: Some(14),
         sent_bytes: 3 << 20,
         wire_bytes: 1_200_000,
+        interval_seconds: Some(30),
+        copy: None,
+        totals: None,
+        last_tested_at: None,
+        last_verified_at: None,
     }
 }
 

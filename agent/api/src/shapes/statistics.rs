@@ -49,3 +49,16 @@ impl From<Statistics> for ReplicationStatistics {
         }
     }
 }
+
+/// What a sender has counted since it began on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SenderTotals {
+    /// Intervals in which no cycle could begin.
+    pub missed_cycles: u64,
+    /// Tries that failed.
+    pub failures: u64,
+    /// For how long the VM or its file systems were frozen.
+    pub frozen_micros: u64,
+    /// The change set that is not acknowledged yet.
+    pub pending_bytes: u64,
+}

@@ -191,6 +191,7 @@ fn vm_row() -> Value {
         "replica_cluster": "r-broker-cap.contoso.com", "replica_host": "r2.contoso.com", "in_sync": ["r1", "r2"],
         "epoch": 31, "consistency": "crash", "last_point_at": "2025-11-22T18:42:41.250Z", "lag_seconds": 14,
         "recoverable_rpo_seconds": 14, "sent_bytes": 3_145_728, "wire_bytes": 1_200_000,
+        "interval_seconds": 30, "copy": null, "totals": null, "last_tested_at": null, "last_verified_at": null,
     })
 }
 

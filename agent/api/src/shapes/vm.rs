@@ -1,91 +1,23 @@
 //! Virtual machines and their replication.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, NodeName, SenderEpoch, StorageName, TrustGroup, VmId};
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::model::{Adapter, Bandwidth, Frequency};
-use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
 use crate::shapes::places::{NodePath, SilentNode};
 pub use crate::shapes::reading::{Comparison, Reading};
 pub use crate::shapes::recovery_points::RecoveryPoints;
-pub use crate::shapes::statistics::ReplicationStatistics;
+pub use crate::shapes::selector::{AMBIGUOUS_NAME, VmSelector};
+pub use crate::shapes::statistics::{ReplicationStatistics, SenderTotals};
 use crate::shapes::{Utc, WaitSeconds};
+pub use landfall_proto::message::reading::CopyProgress;
 pub use landfall_vm::service::{VmRole, VmState};
-
-/// How a request names a VM: by UUID, or by its name where no other VM has the same.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VmSelector(String);
-
-/// The code of the refusal of a name that several VMs have.
-pub const AMBIGUOUS_NAME: &str = "ambiguous_name";
-
-/// The most bytes of a selector: a name has at most 100 characters of four bytes.
-const SELECTOR_MAX: usize = 400;
-
-impl FromStr for VmSelector {
-    type Err = Refusal;
-    fn from_str(text: &str) -> Result<Self, Refusal> {
-        if text.is_empty() || text.len() > SELECTOR_MAX {
-            return Err(Refusal::invalid("vm", text, "give the VM's UUID or name"));
-        }
-        Ok(Self(text.to_owned()))
-    }
-}
-
-impl From<VmId> for VmSelector {
-    fn from(vm: VmId) -> Self {
-        Self(vm.to_string())
-    }
-}
-
-impl fmt::Display for VmSelector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl VmSelector {
-    /// The VM meant, out of all `(id, name)`. A UUID is tried first, so that a VM whose name is another one's UUID
-    /// cannot hide it. Refused where several VMs have the name: the refusal lists their UUIDs.
-    pub fn resolve<'a>(&self, vms: impl IntoIterator<Item = (VmId, &'a str)>) -> Result<VmId, Refusal> {
-        let id = self.0.parse::<VmId>().ok();
-        let mut named = Vec::new();
-        for (vm, name) in vms {
-            if Some(vm) == id {
-                return Ok(vm);
-            }
-            if name == self.0 {
-                named.push(vm);
-            }
-        }
-        named.sort_unstable();
-        named.dedup();
-        match named.as_slice() {
-            [] => Err(Refusal::not_found("vm", &self.0).remedy("`landfall vm list` shows the VMs of this cluster")),
-            [only] => Ok(*only),
-            several => Err(self.ambiguous(several)),
-        }
-    }
-
-    fn ambiguous(&self, several: &[VmId]) -> Refusal {
-        /// Keeps the message readable; `vm list` shows all of them.
-        const LISTED: usize = 16;
-        let mut uuids = several.iter().take(LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        if several.len() > LISTED {
-            uuids.push_str(", ...");
-        }
-        let message = format!("{} VMs have the name {}: {uuids}", several.len(), quoted(&self.0));
-        Refusal::new(Class::Usage, AMBIGUOUS_NAME, message).field("vm").remedy("give the VM's UUID instead of its name")
-    }
-}
 
 /// A VM by both its names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -202,6 +134,44 @@ pub struct VmStatus {
     pub sent_bytes: u64,
     /// Bytes of all frames for them, both ways: content, hashes, questions and answers. QUIC adds about 3 %.
     pub wire_bytes: u64,
+    /// The time between change sets.
+    #[serde(default)]
+    pub interval_seconds: Option<u32>,
+    /// At the primary: how far the first copy is, while it is sent.
+    #[serde(default)]
+    pub copy: Option<CopyProgress>,
+    /// At the primary: what its sender has counted.
+    #[serde(default)]
+    pub totals: Option<SenderTotals>,
+    /// At the replica: when its last test failover began.
+    #[serde(default)]
+    pub last_tested_at: Option<Utc>,
+    /// At the replica: when a point was last read back and found whole.
+    #[serde(default)]
+    pub last_verified_at: Option<Utc>,
+}
+
+impl VmStatus {
+    /// How many seconds of it would be lost if its site were lost now: `u64::MAX` without a recovery point that can be
+    /// reached. `None` if it is not replicated, or is being failed over.
+    pub fn exposure(&self) -> Option<u64> {
+        use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
+        let counts = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver);
+        counts.then(|| self.recoverable_rpo_seconds.unwrap_or(u64::MAX))
+    }
+}
+
+/// `vm start` and `vm stop`: how a VM is now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmPower {
+    /// Its identity.
+    pub uuid: VmId,
+    /// Its name.
+    pub name: String,
+    /// Its node.
+    pub node: NodeName,
+    /// Whether it runs.
+    pub vm_state: VmState,
 }
 
 /// `vm show`.

@@ -18,6 +18,7 @@ mod scenario;
 mod steps;
 mod until;
 mod vms;
+mod web;
 
 use landfall_proto::{Class, Refusal};
 use tokio::signal::unix::{SignalKind, signal};
@@ -51,12 +52,16 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
     let story = async {
         match &lab {
             Some(lab) => lab.run(&scenario).await,
+            None if asked.web => web::run(&scenario).await,
             None => steps::run(&scenario).await,
         }
     };
     let outcome = tokio::select! {
         outcome = story => outcome,
-        () = stop => Err(Refusal::new(Class::Failed, "interrupted", "the demo was interrupted by a signal")),
+        () = stop => match asked.web {
+            true => Ok(()),
+            false => Err(Refusal::new(Class::Failed, "interrupted", "the demo was interrupted by a signal")),
+        },
     };
     if let Err(refusal) = &outcome {
         scenario.output.failed(refusal);

@@ -120,6 +120,11 @@ impl Node {
         self.folder.join("replicas")
     }
 
+    /// A client of its agent.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
     /// A client of its VM service.
     pub fn vm_service(&self) -> Remote {
         Remote::new(service_socket(&self.vms()))

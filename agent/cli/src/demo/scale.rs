@@ -26,6 +26,10 @@ impl Scale {
     /// Those that the options ask for.
     pub fn of(asked: &Demo) -> Self {
         let disk = asked.disk.clone();
+        if asked.web {
+            // It may run for hours, and people read the times.
+            return Self { interval_ms: 30_000, ..Self::of(&Demo { web: false, ..asked.clone() }) };
+        }
         if asked.fast {
             return Self { disk, image_bytes: 24 * MIB, guest_bytes: 4 * MIB, pause_us: 50_000, interval_ms: 250 };
         }

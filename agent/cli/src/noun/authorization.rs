@@ -6,6 +6,7 @@ use landfall_proto::id::{PrimaryPattern, StorageName, TrustGroup};
 use serde::Deserialize;
 
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText, joined, printable};
 use landfall_api::client::route;
 use landfall_api::shapes::authorization::{Authorization, AuthorizationRemoved, DEFAULT_TRUST_GROUP};
@@ -100,39 +101,39 @@ async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>
 struct WouldStop(AuthorizationRemoved);
 
 impl ToText for WouldStop {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["WOULD STOP", "UUID"]);
         for vm in &self.0.stopped {
             table.row([vm.name.clone(), vm.uuid.to_string()]);
         }
         match self.0.stopped.as_slice() {
             [] => format!("No replication would stop without {}.\n", self.0.primary),
-            _ => table.text(),
+            _ => table.text(style),
         }
     }
 }
 
 impl ToText for Authorization {
-    fn text(&self) -> String {
-        vec![self.clone()].text()
+    fn text(&self, style: &Style) -> String {
+        vec![self.clone()].text(style)
     }
 }
 
 impl ToText for Vec<Authorization> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP"]);
         for entry in self {
             table.row([entry.primary.to_string(), entry.storage.to_string(), entry.trust_group.to_string()]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
 impl ToText for AuthorizationRemoved {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let stopped: Vec<_> = self.stopped.iter().map(|vm| format!("{} ({})", vm.name, vm.uuid)).collect();
         let mut table = Table::new(["REMOVED", "STOPPED"]);
         table.row([self.primary.to_string(), joined(&stopped)]);
-        table.text()
+        table.text(style)
     }
 }

@@ -5,6 +5,7 @@ use hyper::Method;
 use landfall_proto::id::NodeName;
 
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, ToText, or_dash};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
@@ -37,13 +38,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 impl ToText for BrokerMoved {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("cap", &self.cap)
             .fact("owner", &self.owner)
             .fact("term", self.term)
             .fact("gap", format!("{} ms", self.gap_ms))
-            .text()
+            .text(style)
     }
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn address_lines(status: &CapAddressStatus) -> Vec<String> {
 }
 
 impl ToText for BrokerStatus {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("cap", &self.cap)
             .fact("owner", or_dash(self.owner.as_ref()))
@@ -67,6 +68,6 @@ impl ToText for BrokerStatus {
             .fact("term", or_dash(self.term))
             .fact("address", or_dash(self.address))
             .each("address", self.cap_address.iter().flat_map(address_lines))
-            .text()
+            .text(style)
     }
 }

@@ -12,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::amount::{Waiting, timeout};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, Table, ToText, or_dash, word};
 use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
@@ -54,6 +55,13 @@ pub(crate) enum Verb {
     },
     /// Shows the cluster as this agent sees it.
     Status,
+    /// Shows in which order to upgrade the nodes. Exits with 0 if this node may restart now, with 1 if something should
+    /// be waited for, and with 3 if it would cost the majority or the only copy of a replica.
+    Upgrade {
+        /// Only checks: the package does the upgrade. Example: landfall cluster upgrade --check
+        #[arg(long, required = true)]
+        check: bool,
+    },
     /// Starts the cluster's next incarnation with this node alone. This is the last resort, for a majority that is lost
     /// for good. The other members must join anew, and changes that only they have are lost. Refused while the cluster
     /// has a quorum or another member answers.
@@ -114,6 +122,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, "joining").await?
         }
         Verb::Connect { address } => connect(address, session).await?,
+        Verb::Upgrade { .. } => return super::upgrade::check(session).await,
         Verb::Status => return session.read::<ClusterStatus>("/v1/cluster").await,
         Verb::Recover { yes, dry_run } => {
             let request = ClusterRecover { yes, dry_run };
@@ -167,13 +176,13 @@ fn connected(known: &ClusterStatus) -> Refusal {
 }
 
 impl ToText for ClusterLeft {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("node", &self.node)
             .fact("has left", &self.cluster)
             .fact("old state", self.set_aside.display())
             .each("warning", &self.warnings)
-            .text()
+            .text(style)
     }
 }
 
@@ -194,19 +203,19 @@ fn ca_facts(facts: Facts, ca: &CaStatus) -> Facts {
 }
 
 impl ToText for ClusterRotation {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let missed: Vec<String> = self.missed.iter().map(ToString::to_string).collect();
         let facts =
             Facts::default().fact("cluster", &self.cluster).fact("done", if self.rotated { "yes" } else { "no" });
         ca_facts(facts, &self.ca)
             .fact("nodes without the new key", if missed.is_empty() { "-".to_owned() } else { missed.join(", ") })
             .each("given up", &self.given_up)
-            .text()
+            .text(style)
     }
 }
 
 impl ToText for ClusterRecovered {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let removed: Vec<String> = self.removed.iter().map(ToString::to_string).collect();
         let blocked: Vec<String> = self.blockers.iter().map(|blocker| blocker.message.clone()).collect();
         Facts::default()
@@ -218,12 +227,12 @@ impl ToText for ClusterRecovered {
             .each("given up", &self.lost)
             .each("next", &self.next)
             .each("blocked", &blocked)
-            .text()
+            .text(style)
     }
 }
 
 impl ToText for ClusterStatus {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let facts = Facts::default()
             .fact("cluster", &self.cluster)
             .fact("cap", &self.cap)
@@ -244,6 +253,6 @@ impl ToText for ClusterStatus {
             let (role, state) = (word(&member.role), word(&member.state));
             table.row([member.node.to_string(), id, role, state, version, level, address]);
         }
-        format!("{}\n{}", facts.text(), table.text())
+        format!("{}\n{}", facts.text(style), table.text(style))
     }
 }

@@ -10,18 +10,27 @@ use crate::command::Format;
 use crate::session::Ended;
 use crate::{Console, Hooks};
 
+/// Where the node's file is, unless another is named.
+pub(crate) const DEFAULT_FILE: &str = "/etc/landfall/landfall.toml";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
+    /// Writes the file of this node, with this machine's name and address, and makes the folder for replicas.
+    New(super::config_new::New),
     /// Checks a node's configuration file, or a VM's vm.toml, and prints every fault with its line. Exits with 2 if there
     /// is one.
     Check {
         /// The file, or the VM's folder. Example: landfall config check /etc/landfall/r1.toml
+        #[arg(default_value = DEFAULT_FILE)]
         file: PathBuf,
     },
 }
 
 pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ended> {
-    let Verb::Check { file } = verb;
+    let file = match verb {
+        Verb::New(asked) => return super::config_new::run(asked, output, console),
+        Verb::Check { file } => file,
+    };
     match of_vm(file) {
         Some(file) => check_vm_file(&file).map_err(|faults| faults.refusals())?,
         None => hooks.config_check(file)?,

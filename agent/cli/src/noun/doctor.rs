@@ -5,7 +5,8 @@ use hyper::Method;
 
 use crate::amount::{query, timeout};
 use crate::session::{Ended, Session};
-use crate::table::{Table, ToText, word};
+use crate::style::Style;
+use crate::table::{Table, ToText, printable, word};
 use landfall_api::shapes::doctor::{DoctorReport, Level};
 use landfall_api::shapes::wait::WaitSeconds;
 
@@ -26,14 +27,24 @@ pub(crate) async fn run(asked: Doctor, session: &mut Session<'_>) -> Result<(), 
     session.print::<DoctorReport>(&answer)?;
     match answer.shape::<DoctorReport>()?.level {
         Level::Ok => Ok(()),
-        Level::Warning | Level::Critical => Err(Ended::ProblemReported),
+        Level::Warning | Level::Critical => Err(Ended::Exit(1)),
     }
 }
 
 impl ToText for DoctorReport {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         if self.findings.is_empty() {
             return format!("ok: no fault found from {}, after {} checks\n", self.node, self.checks);
+        }
+        if style.width.is_some() {
+            let each = self.shown().iter().map(|finding| {
+                let what = format!("{}: {} ({})", finding.about, finding.message, finding.code);
+                style.paragraph(&format!("{:10}", word(&finding.level)), &printable(&what))
+                    + &style.paragraph("  remedy  ", &printable(&finding.remedy))
+            });
+            let more = self.findings.len() - self.shown().len();
+            let more = (more > 0).then(|| format!("{more} more follow from these: --wide shows them.\n"));
+            return each.chain(more).collect::<Vec<_>>().join("\n");
         }
         let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);
         for finding in &self.findings {
@@ -44,6 +55,6 @@ impl ToText for DoctorReport {
                 finding.remedy.clone(),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }

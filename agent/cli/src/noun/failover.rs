@@ -7,6 +7,7 @@ use landfall_proto::model::Side;
 
 use crate::amount::{Waiting, bytes};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, ToText, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
@@ -246,8 +247,40 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         }
     };
     let path = route(&["vms", &vm.to_string(), "failover"]);
+    let request = confirmed(request, &path, session).await?;
     let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, doing).await?;
     if request.dry_run { session.print::<FailoverPlan>(&answer) } else { session.print::<FailoverStatus>(&answer) }
+}
+
+/// Shows a person what a step that needs a confirmation would do, and asks for the VM's name.
+async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'_>) -> Result<FailoverRequest, Ended> {
+    use FailoverAction::{Cancel, Discard, Planned, Resolve, Unplanned};
+    let is_open = !request.yes && !request.dry_run && request.name.is_none();
+    if !is_open
+        || !matches!(request.action, Planned | Unplanned | Cancel | Resolve | Discard)
+        || !session.console().can_ask()
+    {
+        return Ok(request);
+    }
+    let trial = FailoverRequest { dry_run: true, wait_seconds: None, ..request.clone() };
+    let plan: FailoverPlan = session.ask(Method::POST, path, Some(&trial), None, "checking").await?.shape()?;
+    // The agent refuses what is blocked; a cancel that discards nothing needs no name.
+    if !plan.blockers.is_empty()
+        || (request.action == Cancel
+            && !session.fetch::<FailoverStatus>(path).await.is_ok_and(|status| status.point.is_some()))
+    {
+        return Ok(request);
+    }
+    let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
+        format!("all that {} has written after {at}, which was {} ago", plan.name, crate::amount::seconds(age))
+    });
+    let facts = Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings);
+    let console = session.console();
+    console.message(&facts.text(&console.style));
+    match console.prompt(&format!("To go on, type the VM's name ({}):", printable(&plan.name))) {
+        typed if typed.is_empty() => Ok(request),
+        typed => Ok(FailoverRequest { name: Some(typed), ..request }),
+    }
 }
 
 /// Tells a person which disks the VM has left behind.
@@ -270,7 +303,7 @@ async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), E
 }
 
 impl ToText for FailoverStatus {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let text = Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
@@ -288,14 +321,14 @@ impl ToText for FailoverStatus {
             .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
             .each("branch kept", &self.branches);
         match &self.fault {
-            Some(fault) => text.fact("fault", &fault.message).each("remedy", &fault.remedy).text(),
-            None => text.text(),
+            Some(fault) => text.fact("fault", &fault.message).each("remedy", &fault.remedy).text(style),
+            None => text.text(style),
         }
     }
 }
 
 impl ToText for FailoverPlan {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut text = Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
@@ -313,8 +346,8 @@ impl ToText for FailoverPlan {
             text = text.fact("warning", warning);
         }
         for blocker in &self.blockers {
-            text = text.fact("blocked", &blocker.message);
+            text = text.fact("blocked", &blocker.message).each("remedy", &blocker.remedy);
         }
-        text.text()
+        text.text(style)
     }
 }

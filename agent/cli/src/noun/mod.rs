@@ -2,18 +2,24 @@
 
 pub(super) mod authorization;
 pub(super) mod broker;
+pub(super) mod check;
 pub(super) mod cluster;
 pub(super) mod config;
+mod config_new;
 pub(super) mod doctor;
 pub(super) mod event;
 pub(super) mod failover;
+pub(super) mod names;
 pub(super) mod network;
 pub(super) mod node;
+pub(super) mod notify;
 pub(super) mod peer;
 pub(super) mod point;
 pub(super) mod seed;
 pub(super) mod settings;
+pub(super) mod status;
 pub(super) mod storage;
 pub(super) mod token;
+mod upgrade;
 pub(super) mod vm;
 mod vm_text;

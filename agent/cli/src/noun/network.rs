@@ -9,6 +9,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, word};
 use landfall_api::client::route;
 use landfall_api::shapes::network::{
@@ -152,30 +153,30 @@ async fn map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), Ended> {
 }
 
 impl ToText for NetworkRule {
-    fn text(&self) -> String {
-        vec![self.clone()].text()
+    fn text(&self, style: &Style) -> String {
+        vec![self.clone()].text(style)
     }
 }
 
 impl ToText for Vec<NetworkRule> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["PEER", "SUBNET THERE", "SUBNET HERE"]);
         for rule in self {
             table.row([rule.peer.to_string(), rule.from.to_string(), rule.to.to_string()]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
 impl ToText for NetworkStatus {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut text = Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
             .fact("role", word(&self.role))
             .fact("peer", &self.peer)
             .each("warning", &self.warnings)
-            .text();
+            .text(style);
         let mut table = Table::new(["ADAPTER", "MAC", "FAMILY", "NOW", "ADDRESSES", "GATEWAYS", "DNS", "WHY"]);
         for adapter in &self.adapters {
             for (family, preview) in [(Family::Ipv4, &adapter.ipv4), (Family::Ipv6, &adapter.ipv6)] {
@@ -194,6 +195,6 @@ impl ToText for NetworkStatus {
             }
         }
         text.push('\n');
-        text + &table.text()
+        text + &table.text(style)
     }
 }

@@ -8,6 +8,7 @@ use landfall_proto::id::NodeName;
 
 use crate::amount::{Waiting, bytes, query};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, Table, ToText, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
@@ -76,7 +77,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 impl ToText for NodeDrained {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let facts = Facts::default()
             .fact("node", &self.node)
             .fact("id", self.id)
@@ -88,9 +89,9 @@ impl ToText for NodeDrained {
             let also = or_dash(replica.kept_by.as_ref());
             table.row([replica.name.clone(), replica.uuid.to_string(), also, or_dash(replica.stays.as_ref())]);
         }
-        let mut text = facts.text();
+        let mut text = facts.text(style);
         if !self.remaining.is_empty() {
-            text += &format!("\n{}", table.text());
+            text += &format!("\n{}", table.text(style));
         }
         match switch_off(self) {
             Some(told) => text + "\n" + &told + "\n",
@@ -119,13 +120,13 @@ fn switch_off(drained: &NodeDrained) -> Option<String> {
 }
 
 impl ToText for NodeRemoved {
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         format!("{} (id {}) is removed from the cluster\n", self.node, self.id)
     }
 }
 
 impl ToText for Vec<NodeStatus> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table =
             Table::new(["NODE", "ID", "ROLE", "STATE", "VM SERVICE", "SETTINGS", "REPLICAS", "FREE", "REASON"]);
         for node in self {
@@ -141,7 +142,7 @@ impl ToText for Vec<NodeStatus> {
                 or_dash(reasons(node)),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
@@ -153,7 +154,7 @@ fn reasons(node: &NodeStatus) -> Option<String> {
 }
 
 impl ToText for NodeDetail {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let status = &self.status;
         let facts = Facts::default()
             .fact("node", &status.node)
@@ -179,8 +180,8 @@ impl ToText for NodeDetail {
             table.row([room.name.to_string(), bytes(room.free_bytes), or_dash(path), or_dash(room.fault.as_ref())]);
         }
         match self.storage.as_slice() {
-            [] => facts.text(),
-            _ => format!("{}\n{}", facts.text(), table.text()),
+            [] => facts.text(style),
+            _ => format!("{}\n{}", facts.text(style), table.text(style)),
         }
     }
 }

@@ -13,6 +13,7 @@ use landfall_proto::message::join::Invitation;
 use super::authorization::stopping;
 use crate::amount::{Waiting, duration};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText, joined, word};
 use landfall_api::client::route;
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
@@ -115,19 +116,19 @@ async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
 
 impl ToText for PeerInvited {
     /// The code alone, so that `CODE=$(landfall peer invite)` works.
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         format!("{}\n", self.code)
     }
 }
 
 impl ToText for PeerStatus {
-    fn text(&self) -> String {
-        vec![self.clone()].text()
+    fn text(&self, style: &Style) -> String {
+        vec![self.clone()].text(style)
     }
 }
 
 impl ToText for Vec<PeerStatus> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["CAP", "CLUSTER", "HEALTH", "CONFIRMED", "MEMBERS", "REASONS"]);
         for peer in self {
             let members: Vec<_> =
@@ -141,15 +142,15 @@ impl ToText for Vec<PeerStatus> {
                 joined(&peer.health_reasons),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
 impl ToText for PeerRemoved {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let stopped: Vec<_> = self.stopped.iter().map(|vm| format!("{} ({})", vm.name, vm.uuid)).collect();
         let mut table = Table::new(["REMOVED", "STOPPED"]);
         table.row([self.cap.to_string(), joined(&stopped)]);
-        table.text()
+        table.text(style)
     }
 }

@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::amount::{Waiting, bytes, timeout};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, or_dash, word};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
@@ -110,7 +111,7 @@ fn state(point: &PointStatus) -> String {
 }
 
 impl ToText for Vec<PointStatus> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["POINT", "TAKEN", "CONSISTENCY", "CHANGED", "COPIES", "VERIFIED", "STATE", "ROOT"]);
         for point in self {
             table.row([
@@ -124,7 +125,7 @@ impl ToText for Vec<PointStatus> {
                 point.root.to_string(),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
@@ -140,7 +141,7 @@ fn copy(copy: &CopyProof) -> String {
 }
 
 impl ToText for PointProof {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("point", self.point)
@@ -149,12 +150,12 @@ impl ToText for PointProof {
             .each("repaired", &self.repaired)
             .each("on", self.copies.iter().map(copy))
             .fact("root", self.root)
-            .text()
+            .text(style)
     }
 }
 
 impl ToText for PointDifference {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["DISK", "OFFSET", "BYTES"]);
         for disk in &self.disks {
             for range in &disk.ranges {
@@ -166,12 +167,12 @@ impl ToText for PointDifference {
             };
             table.row([disk.target.to_string(), "all".to_owned(), format!("{}{rest}", bytes(disk.differing_bytes))]);
         }
-        table.text()
+        table.text(style)
     }
 }
 
 impl ToText for PointExported {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let at = self.node.as_ref().map_or_else(String::new, |node| format!("The files are on {node}.\n"));
         let mut table = Table::new(["POINT", "DISK", "SIZE", "FILE", "ROOT"]);
         for file in &self.files {
@@ -184,6 +185,6 @@ impl ToText for PointExported {
                 file.root.to_string(),
             ]);
         }
-        table.text() + &at
+        table.text(style) + &at
     }
 }

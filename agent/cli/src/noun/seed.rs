@@ -8,6 +8,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::amount::{bytes, timeout};
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
@@ -56,7 +57,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 impl ToText for Seeded {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["NODE", "TAKEN", "DISK", "SIZE", "FILE", "ROOT"]);
         for file in &self.files {
             table.row([
@@ -68,6 +69,6 @@ impl ToText for Seeded {
                 file.root.to_string(),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }

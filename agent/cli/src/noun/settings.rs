@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::amount::Waiting;
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText, or_dash};
 use landfall_api::shapes::settings::{Settings, SettingsRevision, SettingsSet};
 
@@ -98,7 +99,7 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
 }
 
 impl ToText for Settings {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["SETTING", "VALUE"]);
         // An agent of an older version knows no other zone.
         let zone = self.settings.get("time_zone").map_or_else(|| "UTC".to_owned(), plain);
@@ -107,7 +108,7 @@ impl ToText for Settings {
             let has_times = IN_TIME_ZONE.contains(&key.as_str()) && value.contains(':');
             table.row([key.clone(), if has_times { format!("{value} ({zone})") } else { value }]);
         }
-        format!("revision {}\n\n{}", self.revision, table.text())
+        format!("revision {}\n\n{}", self.revision, table.text(style))
     }
 }
 
@@ -121,7 +122,7 @@ fn plain(value: &Value) -> String {
 }
 
 impl ToText for Vec<SettingsRevision> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["REVISION", "WHEN", "WHO", "SETTING", "OLD", "NEW"]);
         for revision in self {
             for change in &revision.changes {
@@ -135,7 +136,7 @@ impl ToText for Vec<SettingsRevision> {
                 ]);
             }
         }
-        table.text()
+        table.text(style)
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
                 ("monitoring_start_time".to_owned(), json!("09:00")),
             ]);
             settings.extend(zone.map(|zone| ("time_zone".to_owned(), json!(zone))));
-            Settings { revision: Revision::from_number(1), settings }.text()
+            Settings { revision: Revision::from_number(1), settings }.text(&Style::default())
         };
         let told = shown(Some("America/New_York"), "08:00-18:00=5, else=50");
         assert!(

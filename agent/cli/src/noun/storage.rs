@@ -5,6 +5,7 @@ use hyper::Method;
 
 use crate::amount::bytes;
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText, joined, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredState};
@@ -42,7 +43,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 impl ToText for StorageList {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["NODE", "NAME", "STORAGE", "SIZE", "UNCHANGED SINCE", "STATE", "UUID", "PATH"]);
         for replica in &self.replicas {
             let state = match (&replica.reason, replica.state) {
@@ -61,20 +62,20 @@ impl ToText for StorageList {
             ]);
         }
         if self.not_asked.is_empty() {
-            return table.text();
+            return table.text(style);
         }
         // An agent of an older version only names the others.
         let others = if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
         format!(
             "{}\nThe files on these nodes are not listed; run `landfall storage list` there: {}\n",
-            table.text(),
+            table.text(style),
             printable(&others)
         )
     }
 }
 
 impl ToText for StorageRemoved {
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
         format!("{} is removed from {}: {} are free again\n", joined(&paths), self.node, bytes(self.freed_bytes))
     }

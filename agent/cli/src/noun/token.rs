@@ -8,6 +8,7 @@ use landfall_proto::id::NodeName;
 
 use crate::amount::duration;
 use crate::session::{Ended, Session};
+use crate::style::Style;
 use crate::table::{Table, ToText, or_dash, word};
 use landfall_api::client::route;
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
@@ -60,19 +61,19 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 
 impl ToText for TokenCreated {
     /// The token alone, so that `TOKEN=$(landfall token create)` works.
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         format!("{}\n", self.token)
     }
 }
 
 impl ToText for TokenRevoked {
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         format!("{} is revoked\n", self.id)
     }
 }
 
 impl ToText for Vec<TokenStatus> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["ID", "KIND", "REPLACES", "EXPIRES", "USED BY"]);
         for token in self {
             let used_by = token.used_by.map(|key| key.to_string());
@@ -84,6 +85,6 @@ impl ToText for Vec<TokenStatus> {
                 or_dash(used_by),
             ]);
         }
-        table.text()
+        table.text(style)
     }
 }

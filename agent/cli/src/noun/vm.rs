@@ -9,9 +9,10 @@ use landfall_proto::model::{Bandwidth, Frequency};
 use crate::amount::{Start, Waiting, duration, query};
 use crate::session::{Ended, Session};
 use landfall_api::client::route;
+use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::vm::{
-    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmSelector, VmStatus, replication_target,
+    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus, replication_target,
 };
 use landfall_api::shapes::vm_set::VmSet;
 
@@ -23,6 +24,20 @@ pub(crate) enum Verb {
     Show {
         /// The UUID or name of the VM.
         vm: VmSelector,
+    },
+    /// Starts a VM on the node that has it. Only a failover starts a replica.
+    Start {
+        /// The UUID or name of the VM.
+        vm: VmSelector,
+    },
+    /// Asks the guest of a VM to shut down, and waits up to two minutes for that.
+    Stop {
+        /// The UUID or name of the VM.
+        #[arg(required_unless_present = "all")]
+        vm: Option<VmSelector>,
+        /// Stops all VMs of this node. Default: off.
+        #[arg(long, conflicts_with = "vm")]
+        all: bool,
     },
     /// Shows the node that receives the replica of a VM.
     Locate {
@@ -169,6 +184,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     match verb {
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
         Verb::Show { vm } => session.read::<VmDetail>(&at(vm, &[])).await,
+        Verb::Start { vm } => power(session, &at(vm, &["start"]), "starting").await,
+        Verb::Stop { vm: Some(vm), .. } => power(session, &at(vm, &["stop"]), "waiting for the guest").await,
+        Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
         Verb::Locate { vm } => session.read::<VmLocation>(&at(vm, &["location"])).await,
         Verb::Enable { vm, to, frequency, recovery_points, start, limit, exclude, take_over, untracked, waiting } => {
             let wait = waiting.or(ENABLE_WAIT_SECONDS);
@@ -185,6 +203,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 untracked,
                 wait_seconds,
             };
+            session.copying = Some(at(vm.clone(), &[]));
             let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
             let answer = session.ask(Method::PUT, &path, Some(&request), wait, doing).await?;
             session.print::<VmDetail>(&answer)
@@ -228,4 +247,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 async fn change(session: &mut Session<'_>, method: Method, path: &str, doing: &str) -> Result<(), Ended> {
     let answer = session.ask(method, path, None::<&()>, None, doing).await?;
     session.print::<VmDetail>(&answer)
+}
+
+async fn power(session: &mut Session<'_>, path: &str, doing: &str) -> Result<(), Ended> {
+    let wait = WaitSeconds::try_from(landfall_vm::service::STOP_DEADLINE.as_secs()).ok();
+    let answer = session.ask(Method::POST, path, None::<&()>, wait, doing).await?;
+    session.print::<Vec<VmPower>>(&answer)
 }

@@ -1,14 +1,17 @@
 //! VMs as text for people.
 
-use crate::amount::{bytes, seconds};
+use crate::amount::{bytes, progress, seconds};
+use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::reading::{DiskReading, FreezeStatus};
-use landfall_api::shapes::vm::{DiskStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmLocation, VmStatus};
+use landfall_api::shapes::vm::{
+    DiskStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmLocation, VmPower, VmStatus,
+};
 
 impl ToText for VmDisabled {
-    fn text(&self) -> String {
+    fn text(&self, _: &Style) -> String {
         let uuid = self.uuid;
         let ended = format!(
             "Replication of {} ({uuid}) has ended.\nThe nodes that kept the replica still have its files: `landfall \
@@ -30,24 +33,24 @@ impl ToText for VmDisabled {
 }
 
 impl ToText for VmLocation {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("node", &self.node)
             .fact("address", self.address)
             .fact("epoch", self.epoch)
-            .text()
+            .text(style)
     }
 }
 
 impl ToText for VmStatus {
-    fn text(&self) -> String {
-        facts(self).text()
+    fn text(&self, style: &Style) -> String {
+        facts(self).text(style)
     }
 }
 
 impl ToText for Vec<VmStatus> {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let mut table =
             Table::new(["NAME", "ROLE", "STATE", "HEALTH", "PRIMARY", "REPLICA", "IN SYNC", "LAG", "RPO", "UUID"]);
         for vm in self {
@@ -64,7 +67,27 @@ impl ToText for Vec<VmStatus> {
                 vm.uuid.to_string(),
             ]);
         }
-        table.text()
+        // A script that reads the rows gets nothing else.
+        let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
+            let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
+            let said = vm.copy.map(progress).or(worst.map(|reason| reason.message.clone()))?;
+            let remedy =
+                worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
+            Some(format!(
+                "\n{}{}",
+                style.paragraph("", &printable(&format!("{}: {said}", vm.name))),
+                remedy.unwrap_or_default()
+            ))
+        });
+        table.text(style) + &remarks.collect::<String>()
+    }
+}
+
+impl ToText for Vec<VmPower> {
+    fn text(&self, style: &Style) -> String {
+        let mut table = Table::new(["NAME", "NODE", "VM"]);
+        self.iter().for_each(|vm| table.row([vm.name.clone(), vm.node.to_string(), word(&vm.vm_state)]));
+        table.text(style)
     }
 }
 
@@ -137,6 +160,7 @@ fn facts(vm: &VmStatus) -> Facts {
         .fact("state", word(&vm.state))
         .fact("health", if is_faulty(vm) { "faulty".to_owned() } else { word(&vm.health) });
     reasons(facts, vm)
+        .each("progress", vm.copy.map(progress))
         .fact("connection point", or_dash(vm.connection_point.as_ref()))
         .fact("primary host", or_dash(vm.primary_host.as_ref()))
         .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))
@@ -152,7 +176,7 @@ fn facts(vm: &VmStatus) -> Facts {
 }
 
 impl ToText for VmDetail {
-    fn text(&self) -> String {
+    fn text(&self, style: &Style) -> String {
         let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
         let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
         facts(&self.status)
@@ -211,6 +235,6 @@ impl ToText for VmDetail {
             .each("copying to", &self.copying_to)
             .each("rival", &self.rivals)
             .each("passed over", self.passed_over.iter().map(|passed| format!("{}: {}", passed.node, passed.reason)))
-            .text()
+            .text(style)
     }
 }

@@ -16,8 +16,11 @@ fn daemons_and_the_demo_are_the_hooks() {
     for (arguments, call) in [
         (&["agent", "--config", "r1.toml"][..], "agent r1.toml"),
         (&["vm-service", "--config", "r1.toml"], "vm-service r1.toml"),
-        (&["demo"], "Demo { disk: None, fast: false, libvirt: false }"),
-        (&["demo", "--disk", "a.qcow2", "--fast"], "Demo { disk: Some(\"a.qcow2\"), fast: true, libvirt: false }"),
+        (&["demo"], "Demo { disk: None, fast: false, libvirt: false, web: false }"),
+        (
+            &["demo", "--disk", "a.qcow2", "--fast"],
+            "Demo { disk: Some(\"a.qcow2\"), fast: true, libvirt: false, web: false }",
+        ),
         (&["guest", "write", "--rate", "5", "-o", "x"], "guest [\"write\", \"--rate\", \"5\", \"-o\", \"x\"]"),
     ] {
         let (calls, done) = hooked(vec![], arguments);

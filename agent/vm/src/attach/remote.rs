@@ -98,6 +98,13 @@ impl VmService for Remote {
         self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NOTHING, STOP_DEADLINE).await
     }
 
+    async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
+        match self.socket.call(Method::POST, &vm_route(wire::SHUTDOWN, vm), NOTHING, STOP_DEADLINE).await {
+            Err(refusal) if is_older(&refusal) => self.stop(vm).await,
+            answer => answer,
+        }
+    }
+
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let method = if locked { Method::PUT } else { Method::DELETE };
         self.socket.call(method, &vm_route(wire::LOCK, vm), NOTHING, WRITE_WAIT).await

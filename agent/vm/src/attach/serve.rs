@@ -75,6 +75,7 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::STOP, post(stop))
         .route(wire::CAN_RUN, post(can_run))
         .route(wire::FORMATS, put(retain_formats))
+        .route(wire::SHUTDOWN, post(shut_down))
         .route(wire::MARKS, delete(forget_marks))
         .route(wire::LOCK, put(lock).delete(unlock))
         .route(wire::ADOPT, post(adopt))
@@ -168,6 +169,10 @@ async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> 
         Ok(vm) => Answer(service.forget_marks(vm).await),
         Err(refusal) => Answer(Err(refusal)),
     }
+}
+
+async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+    Answer(async { service.shut_down(vm.parse()?).await }.await)
 }
 
 async fn stop(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {

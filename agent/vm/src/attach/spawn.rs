@@ -93,6 +93,7 @@ impl Spawn {
         Command::new(&self.program)
             .args(&self.arguments)
             .current_dir("/")
+            .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log.try_clone()?)

@@ -39,6 +39,8 @@ pub const FORMATS: &str = "/v1/vms/{vm}/formats";
 /// The VM service: DELETE.
 pub const MARKS: &str = "/v1/vms/{vm}/marks";
 /// The VM service: POST.
+pub const SHUTDOWN: &str = "/v1/vms/{vm}/shutdown";
+/// The VM service: POST.
 pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
 /// The VM service: PUT of a [`PromotionId`](landfall_proto::model::PromotionId).
 pub const RETIRE: &str = "/v1/vms/{vm}/retire";

@@ -12,7 +12,7 @@ mod testing;
 mod vm_service;
 
 pub use fault::{Fault, Faults};
-pub use node::{NodeConfig, StorageConfig};
+pub use node::{NodeConfig, NodeFile, StorageConfig};
 pub use pace::Pace;
 pub use testing::Testing;
 pub use vm_service::{LibvirtConfig, VmServiceConfig, VmServiceKind};

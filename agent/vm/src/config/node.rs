@@ -61,7 +61,29 @@ pub struct StorageConfig {
     pub path: PathBuf,
 }
 
+/// The whole file: the agent's part, and what only the program around an agent needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeFile {
+    /// The agent's part.
+    pub config: NodeConfig,
+    /// Where the metrics are served over TCP, if at all.
+    pub metrics: Option<SocketAddr>,
+}
+
 impl NodeConfig {
+    /// The agent's part of [`NodeFile::load`].
+    pub fn load(file: &Path) -> Result<Self, Faults> {
+        NodeFile::load(file).map(|file| file.config)
+    }
+
+    /// The agent's part of [`NodeFile::parse`].
+    pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
+        NodeFile::parse(file, text).map(|file| file.config)
+    }
+}
+
+impl NodeFile {
     /// Reads and checks `file`; every fault is told at once.
     pub fn load(file: &Path) -> Result<Self, Faults> {
         let refused = |why: String, remedy: &str| {
@@ -82,7 +104,10 @@ impl NodeConfig {
 
     /// Checks `text`; `file` only names it in the faults.
     pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
-        Reader::read(file, text, resolve)
+        Reader::read(file, text, |top| {
+            let (config, metrics) = (resolve(top), address(top, "metrics"));
+            Some(Self { config: config?, metrics })
+        })
     }
 }
 

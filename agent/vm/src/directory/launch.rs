@@ -165,6 +165,9 @@ fn become_command(job: &Job) -> Refusal {
     command.args(arguments).current_dir(&job.folder).env_remove(JOB_VARIABLE).stdin(Stdio::null());
     command.envs(job.environment.iter().map(|(name, value)| (name, value)));
     if let (Some(stderr), Some(stdout)) = (logs.pop(), logs.pop()) {
+        if let Err(why) = super::scope::enter(&std::env::var(RUN_VARIABLE).unwrap_or_default()) {
+            _ = writeln!(&stderr, "landfall: this VM runs without a systemd scope of its own: {why}");
+        }
         command.stdout(stdout).stderr(stderr);
     }
     failed(&program.display().to_string(), &command.exec())

@@ -73,6 +73,13 @@ pub(super) struct Ledger {
     pub disks: Disks,
 }
 
+/// The sessions of the VMs that were started in the VM path `path` since the machine's `boot`. Changes nothing.
+pub(super) fn sessions(path: &Path, boot: &str) -> Vec<Session> {
+    let bytes = durable::read(&path.join(PRIVATE).join("vms.json"), LEDGER_MAX).ok().flatten().unwrap_or_default();
+    let content = serde_json::from_slice::<Content>(&bytes).ok().filter(|content| content.boot == boot);
+    content.into_iter().flat_map(|content| content.vms.into_values()).filter_map(|entry| entry.session).collect()
+}
+
 impl Ledger {
     /// Opens the ledger of `path`. One that cannot be read is set aside, and everything counts as newly found.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {

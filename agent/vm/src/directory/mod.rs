@@ -23,6 +23,8 @@ mod program;
 mod reflink;
 mod registering;
 mod scan;
+mod scope;
+pub mod shutdown;
 mod sight;
 mod vm;
 mod vm_core;
@@ -303,6 +305,16 @@ impl VmService for Directory {
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         let (inner, vm) = (self.inner.clone(), self.find(vm)?);
         blocking(move || vm.stop(&inner)).await
+    }
+
+    async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
+        let (inner, vm) = (self.inner.clone(), self.find(vm)?);
+        blocking(move || {
+            let session = locked(&vm.core).group.as_ref().map(|group| group.session);
+            session.inspect(|session| shutdown::ask(*session, &*inner.options.clock));
+            vm.stop(&inner)
+        })
+        .await
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {

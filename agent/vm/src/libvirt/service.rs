@@ -335,12 +335,16 @@ impl VmService for Libvirt {
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        let (known, id) = (self.inner.catalog.get(vm)?, vm.to_string());
-        if known.domain.role != VmRole::Primary {
-            let stopped = self.inner.replicas.stop(vm).await;
-            self.inner.follow(vm).await;
-            return stopped;
+        if self.inner.catalog.get(vm)?.domain.role == VmRole::Primary {
+            return self.shut_down(vm).await;
         }
+        let stopped = self.inner.replicas.stop(vm).await;
+        self.inner.follow(vm).await;
+        stopped
+    }
+
+    async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
+        let (known, id) = (self.inner.catalog.get(vm)?, vm.to_string());
         if let Err(failure) = self.inner.change(vm, &["shutdown", &id, "--mode", "agent,acpi"]).await {
             // One that ends at that very moment does not answer.
             return timeout(ENDING, self.inner.until_off(vm)).await.map_err(|_| failure.into());

@@ -9,6 +9,7 @@ pub fn doctor_report() -> DoctorReport {
         at: at(),
         level: Level::Critical,
         checks: 31,
+        causes: Vec::new(),
         findings: vec![Finding {
             level: Level::Critical,
             code: "unreachable_data".to_owned(),

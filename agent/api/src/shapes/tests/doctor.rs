@@ -9,7 +9,7 @@ fn a_report_and_its_findings() {
     golden(
         &samples::doctor_report(),
         &json!({
-            "node": "r1", "at": "2025-11-22T18:42:41.250Z", "level": "critical", "checks": 31,
+            "node": "r1", "at": "2025-11-22T18:42:41.250Z", "level": "critical", "checks": 31, "causes": [],
             "findings": [{
                 "level": "critical", "code": "unreachable_data", "about": "p1.contoso.com -> r1",
                 "message": "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer",

@@ -79,10 +79,7 @@ impl Lab {
         clusters::found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
         clusters::found(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
-        for (node, other) in [("r1", P_CAP), ("p1", R_CAP)] {
-            scenario.run::<Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
-            scenario.run::<Value>(node, &["authorization", "add", other, "--storage", "default"]).await?;
-        }
+        clusters::authorize_both(scenario).await?;
         self.ping(scenario, "p1", HOME).await
     }
 

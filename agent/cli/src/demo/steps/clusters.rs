@@ -34,6 +34,15 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Lets each cluster keep replicas of the other.
+pub async fn authorize_both(scenario: &Scenario) -> Result<(), Refusal> {
+    for (node, other) in [("r1", P_CAP), ("p1", R_CAP)] {
+        scenario.run::<serde_json::Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
+        scenario.run::<serde_json::Value>(node, &["authorization", "add", other, "--storage", "default"]).await?;
+    }
+    Ok(())
+}
+
 /// Pairs the clusters of p1 and r1.
 pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
     let invited: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;

@@ -1,0 +1,64 @@
+// The way to the agent: through Cockpit if the page runs there, else through `landfall web` with its token.
+
+const cockpit = /** @type {any} */ (window).cockpit;
+const channel = cockpit?.http("/run/landfall/landfall.sock", { superuser: "try" });
+
+function token() {
+  const given = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (given) {
+    sessionStorage.setItem("token", given);
+    history.replaceState(null, "", location.pathname);
+  }
+  return sessionStorage.getItem("token");
+}
+
+/** @typedef {{code?: string, message: string, remedy?: string | null}} Refusal */
+
+/** @param {string} body @param {any} cause @returns {Refusal} */
+function refusal(body, cause) {
+  try {
+    const { error } = JSON.parse(body);
+    if (error) return error;
+  } catch {
+    // It is not the agent that has answered.
+  }
+  if (cause?.problem === "access-denied") {
+    return { message: "you may not use the agent", remedy: "press “Limited access” at the top, or join the group `landfall`" };
+  }
+  const remedy = channel ? "see `systemctl status landfall`" : "see whether `landfall web` still runs";
+  return { message: "the agent does not answer", remedy };
+}
+
+/**
+ * Sends a request, and passes its answer on piece by piece.
+ * @param {string} method @param {string} path @param {string} body @param {(piece: string) => void} take
+ */
+async function exchange(method, path, body, take) {
+  const headers = { "Content-Type": "application/json" };
+  if (channel) return channel.request({ method, path, body, headers }).stream((/** @type {string} */ piece) => void take(piece));
+  const response = await fetch(path, { method, body: body || null, headers: { ...headers, Authorization: `Bearer ${token()}` } });
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  for (let piece; (piece = await reader?.read())?.value; ) take(piece.value);
+  if (!response.ok) throw response;
+}
+
+/** The answer to a request of docs/api.md; throws a Refusal. @param {string} path @param {object} [body] */
+export async function ask(path, method = "GET", body = undefined) {
+  let text = "";
+  try {
+    await exchange(method, `/v1/${path}`, body ? JSON.stringify(body) : "", piece => (text += piece));
+    return JSON.parse(text);
+  } catch (cause) {
+    throw refusal(text, cause);
+  }
+}
+
+/** Passes on the agent's events until their stream ends. @param {(event: any) => void} take */
+export function follow(take) {
+  let rest = "";
+  return exchange("GET", "/v1/events?recent=50", "", piece => {
+    const lines = (rest + piece).split("\n");
+    rest = lines.pop() ?? "";
+    lines.filter(line => line.startsWith("data:")).forEach(line => take(JSON.parse(line.slice(5))));
+  });
+}

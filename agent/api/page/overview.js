@@ -1,0 +1,115 @@
+// What to do now, the sites, and the VMs.
+
+import { draw, make, part, sentence, sign, size, span, time } from "./elements.js";
+import { button } from "./failover.js";
+
+/** The agent's last answers; each is missing until it has come. @typedef {{cluster?: any, peers?: any[], vms?: any[], doctor?: any}} Known */
+
+/** More rows than this are found by their name. */
+const ROWS_MAX = 100;
+/** @type {Record<string, string>} */
+const TONES = { critical: "critical", down: "critical", warning: "warning", suspect: "warning", normal: "good", up: "good" };
+/** The states in which nothing is being replicated. @type {Record<string, string>} */
+const APART = {
+  disabled: "Not protected",
+  prepared_for_failover: "Given to the other site",
+  failed_over_waiting_completion: "Failed over, not protected",
+  failed_over: "Failed over, not protected",
+};
+
+/** @param {number} count */
+const machines = count => (count === 1 ? "1 VM" : `${count} VMs`);
+
+/** @param {Known} known */
+export function drawNow({ doctor, vms }) {
+  if (!doctor || !vms) return draw("now", make("p", { className: "card" }, "Not known yet."));
+  const [first, ...more] = doctor.causes;
+  draw("spoken", first ? `${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}` : "Nothing to do");
+  if (!first) {
+    const [worst] = vms.filter(vm => !APART[vm.state]).sort((a, b) => b.recoverable_rpo_seconds - a.recoverable_rpo_seconds);
+    const cost = worst ? `The most that would be lost: ${span(worst.recoverable_rpo_seconds)} (${worst.name}).` : "No VM is protected yet.";
+    return draw("now", make("div", { className: "card good" }, sign("good", "Nothing to do."), make("p", {}, cost)));
+  }
+  /** @param {any} finding */
+  const told = ({ level, about, message, remedy }) => [
+    make("p", {}, sign(level, `${about}: `), ...sentence(message)),
+    make("p", {}, ...sentence(remedy)),
+  ];
+  const named = vms.filter(vm => vm.name === first.about);
+  const acts = named.length === 1 && ["primary_silent", "failed_over", "branched"].includes(first.code);
+  const others = make("ul", {}, ...more.slice(0, ROWS_MAX).map((/** @type {any} */ one) => make("li", {}, ...told(one))));
+  draw("now", make("div", { className: `card ${first.level}` },
+    ...told(first),
+    make("p", {}, acts && button(named[0], "now", "main")),
+    more.length > 0 && make("details", {}, make("summary", {}, `${more.length} more`), others)));
+}
+
+/** @param {Known} known */
+export function drawSites({ cluster, peers = [], vms = [], doctor }) {
+  if (!cluster) return;
+  draw("site", `${cluster.cluster}, node ${cluster.node}`);
+  document.title = `${cluster.cluster} – Landfall`;
+  /** @param {string} title @param {string} cap @param {Node[]} nodes @param {import("./elements.js").Child[]} more */
+  const site = (title, cap, nodes, ...more) =>
+    make("div", { className: "card" }, make("h3", {}, title), make("small", {}, cap), make("ul", {}, ...nodes), ...more);
+  const own = cluster.members.map((/** @type {any} */ { node, state, role }) => {
+    const duty = node === cluster.owner ? " owns the broker" : role === "witness" && " witness";
+    return make("li", {}, `${node} `, sign(TONES[state] ?? "idle", state), make("small", {}, duty));
+  });
+  const others = peers.map(peer => {
+    const nodes = peer.members.map((/** @type {any} */ { node, address }) => {
+      const misses = (/** @type {any} */ one) => one.code === "unreachable_control" && one.message.includes(`at ${address}:`);
+      const silent = peer.silent_since || doctor?.findings.some(misses);
+      return make("li", {}, `${node} `, silent ? sign("critical", "silent") : doctor ? sign("good", "answers") : sign("idle", "unknown"));
+    });
+    const count = (/** @type {string} */ role) => machines(vms.filter(vm => vm.connection_point === peer.cap && vm.role === role).length);
+    return site(peer.cluster, peer.cap, nodes,
+      make("p", {}, `Sends ${count("replica")} here, receives ${count("primary")}`),
+      make("small", {}, peer.silent_since ? `silent since ${time(peer.silent_since)}` : doctor && `checked ${time(doctor.at)}`));
+  });
+  draw("sites", site(`${cluster.cluster} (this site)`, cluster.cap, own, !cluster.quorate && sign("critical", "no quorum")), ...others);
+}
+
+/** Within two intervals all count alike, so that healthy rows keep their places. @param {any} vm */
+const exposure = vm => (APART[vm.state] ? 0 : Math.max(vm.recoverable_rpo_seconds ?? Number.MAX_VALUE, 2 * vm.interval_seconds));
+/** @param {any} vm */
+const gravity = vm => ["normal", "warning", "critical"].indexOf(vm.health);
+
+/** @param {any} vm */
+function loss({ state, copy, recoverable_rpo_seconds: age, interval_seconds: interval }) {
+  if (APART[state]) return [APART[state]];
+  if (copy) {
+    const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
+    return [`First copy: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
+  }
+  if (age === null) return ["No recovery point is known here"];
+  const scale = { max: 6 * interval, low: 2 * interval, high: 5 * interval, optimum: 0, value: age, ariaHidden: "true" };
+  return [`You would lose ${span(age)}`, make("meter", scale)];
+}
+
+/** @param {any} vm */
+function row(vm) {
+  const [tone, [reason]] = [TONES[vm.health] ?? "idle", vm.health_details];
+  const here = vm.role === "primary" ? vm.primary_host ?? "no node" : APART[vm.state] && vm.replica_host;
+  const copies = vm.in_sync.length > 0 && !APART[vm.state] && `, replica on ${vm.in_sync.join(" and ")}`;
+  return make("li", { id: `vm-${vm.uuid}`, className: `card ${tone}` },
+    make("div", {},
+      make("h3", {}, vm.name),
+      tone !== "idle" && sign(tone, `${vm.health} `),
+      make("small", {}, here ? `on ${here}` : "at the other site", copies)),
+    make("div", {}, ...loss(vm)),
+    button(vm, "row", ""),
+    reason && make("small", { className: "reason" }, ...sentence(reason.message)));
+}
+
+/** @param {Known} known */
+export function drawVms({ vms }) {
+  if (!vms) return;
+  const wanted = /** @type {HTMLInputElement} */ (part("filter")).value.toLowerCase();
+  part("search").hidden = vms.length <= 10 && !wanted;
+  const isTest = (/** @type {any} */ vm) => vm.health_details[0]?.code === "test_vm";
+  const found = vms.filter(vm => !isTest(vm) && vm.name.toLowerCase().includes(wanted));
+  found.sort((a, b) => gravity(b) - gravity(a) || exposure(b) - exposure(a));
+  const rest = found.length > ROWS_MAX ? `And ${found.length - ROWS_MAX} more.` : found.length === 0 && "No VM.";
+  draw("vms", ...found.slice(0, ROWS_MAX).map(row), rest && make("li", { className: "card" }, rest));
+}

@@ -1,0 +1,77 @@
+// Keeps the page current. Each part is drawn when its answer comes: beside a dead node some take seconds.
+
+import { ask, follow } from "./agent.js";
+import { draw, make, part, refused, sentence, sign, time } from "./elements.js";
+import { drawNow, drawSites, drawVms } from "./overview.js";
+import { drawSettings } from "./settings.js";
+
+const EVENTS_MAX = 100;
+/** An agent that hangs counts as gone after so many seconds. */
+const PATIENCE = 15;
+
+/** @type {import("./overview.js").Known} */
+const known = {};
+/** Why a part is not current, by part. */
+const failures = new Map();
+let current = "";
+
+/** @param {number} seconds */
+const pause = seconds => new Promise(done => setTimeout(done, seconds * 1000));
+
+function drawAll() {
+  const [failure] = failures.values();
+  if (!failure) current = new Date().toISOString();
+  document.body.classList.toggle("stale", Boolean(failure));
+  draw("trouble", failure && refused(failure, current && make("p", {}, `What you see below is from ${time(current)}.`)));
+  drawNow(failure ? {} : known);
+  drawSites(known);
+  drawVms(known);
+}
+
+/** @param {keyof typeof known} name @param {number} seconds */
+async function poll(name, seconds) {
+  for (;; await pause(seconds)) {
+    const late = setTimeout(() => {
+      failures.set(name, { message: "the agent does not answer" });
+      drawAll();
+    }, PATIENCE * 1000);
+    try {
+      known[name] = await ask(name);
+      failures.delete(name);
+    } catch (refusal) {
+      failures.set(name, refusal);
+    }
+    clearTimeout(late);
+    drawAll();
+  }
+}
+
+async function followEvents() {
+  for (const list = part("events"); ; await pause(3)) {
+    // Each stream begins with the past events again. That it has ended, the other parts report.
+    let count = 0;
+    await follow(({ at, severity, message }) => {
+      if (!at) return;
+      if (count++ === 0) list.replaceChildren();
+      list.prepend(make("li", {}, make("small", {}, `${time(at)} `), severity !== "info" && sign(severity, `${severity} `), ...sentence(message)));
+      list.children[EVENTS_MAX]?.remove();
+    }).catch(() => {});
+  }
+}
+
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+function chooseColours() {
+  // Cockpit's own switch.
+  const style = localStorage.getItem("shell:style") ?? "auto";
+  document.documentElement.classList.toggle("dark", style === "auto" ? prefersDark.matches : style === "dark");
+}
+
+prefersDark.onchange = window.onstorage = chooseColours;
+chooseColours();
+part("filter").oninput = drawAll;
+part("settings-part").ontoggle = drawSettings;
+poll("cluster", 3);
+poll("peers", 3);
+poll("vms", 3);
+poll("doctor", 10);
+followEvents();

@@ -1,0 +1,133 @@
+//! The metrics, in Prometheus's text format. Written here: the usual crate does not escape the values of labels.
+//!
+//! Every agent reports every VM of its cluster, so a dead node hides nothing. Names stand in the `_info` series alone.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use tokio::net::TcpListener;
+
+use crate::shapes::cluster::ClusterStatus;
+use crate::shapes::node::NodeState;
+use crate::shapes::vm::{Health, VmRole, VmStatus};
+use crate::shapes::{Operations, Utc};
+
+/// Serves `/metrics` and nothing else, until it is dropped.
+pub async fn serve(listener: TcpListener, operations: Arc<dyn Operations>) -> Infallible {
+    let router = Router::new().route("/metrics", axum::routing::get(answer)).with_state(operations);
+    crate::server::tcp::serve(listener, router).await
+}
+
+pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Response {
+    let mut text = Text::default();
+    text.family("build_info", "The agent's version.", [(labels([("version", &env!("CARGO_PKG_VERSION"))]), 1.0)]);
+    text.one("resident_memory_bytes", "The agent's resident memory.", resident_bytes());
+    let cluster = operations.cluster_status().await.ok();
+    let quorate = cluster.as_ref().is_some_and(|cluster| cluster.quorate);
+    text.one("cluster_quorate", "Whether this node is in a cluster with a majority.", Some(quorate.into()));
+    if let Some(cluster) = cluster {
+        text.cluster(&cluster, operations.as_ref()).await;
+        text.vms(&operations.vm_list().await.unwrap_or_default());
+    }
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
+}
+
+/// A series of each VM: its name, its help, and its value where there is one.
+type OfVm = (&'static str, &'static str, fn(&VmStatus) -> Option<f64>);
+
+const OF_VMS: [OfVm; 12] = [
+    ("vm_health", "0 normal, 1 warning, 2 critical.", |vm| {
+        [Health::Normal, Health::Warning, Health::Critical].iter().position(|one| *one == vm.health).map(|at| at as f64)
+    }),
+    ("vm_copies", "Nodes that have every acknowledged byte.", |vm| Some(vm.in_sync.len() as f64)),
+    ("vm_last_point_timestamp_seconds", "The instant of the newest recovery point.", |vm| {
+        vm.last_point_at.map(seconds)
+    }),
+    ("vm_interval_seconds", "The time between change sets.", |vm| vm.interval_seconds.map(f64::from)),
+    ("vm_sent_bytes_total", "Disk content that was transferred.", |vm| {
+        (vm.wire_bytes > 0).then_some(vm.sent_bytes as f64)
+    }),
+    ("vm_wire_bytes_total", "What that took of the line.", |vm| (vm.wire_bytes > 0).then_some(vm.wire_bytes as f64)),
+    ("vm_missed_cycles_total", "Intervals without a cycle.", |vm| Some(vm.totals?.missed_cycles as f64)),
+    ("vm_failed_cycles_total", "Tries that failed.", |vm| Some(vm.totals?.failures as f64)),
+    ("vm_frozen_seconds_total", "For how long the guest was frozen.", |vm| Some(vm.totals?.frozen_micros as f64 / 1e6)),
+    ("vm_pending_bytes", "The change set that is not acknowledged yet.", |vm| Some(vm.totals?.pending_bytes as f64)),
+    ("vm_tested_timestamp_seconds", "The last test failover.", |vm| vm.last_tested_at.map(seconds)),
+    ("vm_verified_timestamp_seconds", "When a point was last read back.", |vm| vm.last_verified_at.map(seconds)),
+];
+
+#[derive(Default)]
+struct Text(String);
+
+impl Text {
+    fn family(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (String, f64)>) {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        self.0 += &format!("# HELP landfall_{name} {help}\n# TYPE landfall_{name} {kind}\n");
+        self.0.extend(samples.into_iter().map(|(labels, value)| format!("landfall_{name}{labels} {value}\n")));
+    }
+
+    fn one(&mut self, name: &str, help: &str, value: Option<f64>) {
+        self.family(name, help, value.map(|value| (String::new(), value)));
+    }
+
+    async fn cluster(&mut self, cluster: &ClusterStatus, operations: &dyn Operations) {
+        let names = labels([("cluster", &cluster.cluster), ("cap", &cluster.cap), ("node", &cluster.node)]);
+        self.family("cluster_info", "The names of this node and its cluster.", [(names, 1.0)]);
+        let owns = cluster.owner.as_ref() == Some(&cluster.node);
+        self.one("cluster_owner", "Whether this node owns the CAP.", Some(owns.into()));
+        self.one("cluster_tolerated_losses", "How many voters may fail.", Some(cluster.tolerates_losses.into()));
+        let expiry = operations.certificate_expiry().map(seconds);
+        self.one("certificate_expiry_timestamp_seconds", "When this node's certificate expires.", expiry);
+        let (mut up, mut free) = (Vec::new(), Vec::new());
+        for member in &cluster.members {
+            up.push((
+                labels([("node", &member.node)]),
+                matches!(member.state, NodeState::Up | NodeState::Drained).into(),
+            ));
+            for room in operations.node_show(member.node.clone()).await.into_iter().flat_map(|node| node.storage) {
+                free.push((labels([("node", &member.node), ("storage", &room.name)]), room.free_bytes as f64));
+            }
+        }
+        self.family("node_up", "Whether a member is up, or drained on purpose.", up);
+        self.family("storage_free_bytes", "Room at a storage location.", free);
+        let peers = operations.peer_list().await.unwrap_or_default().into_iter();
+        let peers = peers.map(|peer| (labels([("peer", &peer.cap)]), peer.silent_since.is_some().into()));
+        self.family("peer_silent", "Whether no node of a paired cluster answers.", peers);
+    }
+
+    fn vms(&mut self, vms: &[VmStatus]) {
+        let replicated = || vms.iter().filter_map(|vm| Some((vm, vm.connection_point.as_ref()?)));
+        let names = replicated().map(|(vm, peer)| {
+            let role = if vm.role == VmRole::Primary { "primary" } else { "replica" };
+            (labels([("uuid", &vm.uuid), ("vm", &vm.name), ("role", &role), ("peer", peer)]), 1.0)
+        });
+        self.family("vm_info", "The name and the role of a replicated VM.", names);
+        for (name, help, value) in OF_VMS {
+            self.family(
+                name,
+                help,
+                replicated().filter_map(|(vm, _)| Some((labels([("uuid", &vm.uuid)]), value(vm)?))),
+            );
+        }
+    }
+}
+
+fn labels<const N: usize>(pairs: [(&str, &dyn Display); N]) -> String {
+    let escaped =
+        |value: &dyn Display| value.to_string().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    format!("{{{}}}", pairs.map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).join(","))
+}
+
+fn seconds(time: Utc) -> f64 {
+    time.0.0 as f64 / 1e3
+}
+
+fn resident_bytes() -> Option<f64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    Some(status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
+}

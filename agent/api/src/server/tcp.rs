@@ -1,0 +1,33 @@
+//! Serves routes over TCP within bounds: the metrics, and the page of `landfall web`.
+
+use std::convert::Infallible;
+
+use axum::Router;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use super::limits::{ACCEPT_PAUSE, HEAD_MAX, HEAD_TIMEOUT};
+
+/// The most connections; further ones wait. A browser opens six.
+const CONNECTIONS_MAX: usize = 32;
+
+/// Answers until it is dropped.
+pub(crate) async fn serve(listener: TcpListener, router: Router) -> Infallible {
+    let (mut connections, mut http) = (JoinSet::new(), http1::Builder::new());
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX).keep_alive(false);
+    loop {
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                connections
+                    .spawn(http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone())));
+            }
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}

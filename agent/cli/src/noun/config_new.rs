@@ -1,0 +1,130 @@
+//! `landfall config new`: a node's file out of what the machine says of itself.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use landfall_proto::id::NodeName;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::config::NodeConfig;
+use serde_json::json;
+
+use crate::Console;
+use crate::command::Format;
+use crate::session::Ended;
+use crate::table::Facts;
+
+/// libvirt gives this folder to the user and group of its QEMU processes.
+const LIBVIRT: &str = "/var/lib/libvirt/qemu";
+
+#[derive(Debug, Args)]
+pub(crate) struct New {
+    /// The file to write; one that exists is left alone. Example: landfall config new /etc/landfall/r1.toml
+    #[arg(default_value = super::config::DEFAULT_FILE)]
+    file: PathBuf,
+    /// The node's name. Default: the host's. Example: --node r1
+    #[arg(long, value_name = "NAME")]
+    node: Option<NodeName>,
+    /// The address under which both sites reach this node. Default: that of the interface with the default route.
+    /// Example: --address 10.0.0.11
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// What runs the VMs; a witness has none. Default: libvirt if that is installed, else directory. Example: --kind witness
+    #[arg(long, value_name = "KIND", value_parser = ["libvirt", "directory", "witness"])]
+    kind: Option<String>,
+    /// The folder for the replicas of other sites. Example: --storage /srv/replicas
+    #[arg(long, value_name = "FOLDER", default_value = "/var/lib/landfall/replicas")]
+    storage: PathBuf,
+}
+
+pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<(), Ended> {
+    let New { file, storage, .. } = asked;
+    if file.exists() {
+        let refusal = Refusal::new(Class::Refused, "file_exists", format!("{} exists already", file.display()));
+        return Err(refusal.remedy(format!("edit it, then run `landfall config check {}`", file.display())).into());
+    }
+    let node = asked.node.clone().map_or_else(host_name, Ok)?;
+    let address = SocketAddr::new(asked.address.map_or_else(own_address, Ok)?, 7443);
+    let kind = asked.kind.as_deref().unwrap_or(if Path::new(LIBVIRT).exists() { "libvirt" } else { "directory" });
+    let any = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
+    let mut text = format!(
+        "# Every key: /usr/share/doc/landfall/examples/landfall.toml\nnode = \"{node}\"\nlisten = \"{any}:7443\"\n\
+         advertise = \"{address}\"\ndata_dir = \"/var/lib/landfall/agent\"\nsocket = \"/run/landfall/landfall.sock\"\n"
+    );
+    let hosts_vms = kind != "witness";
+    text += &match hosts_vms {
+        false => "witness = true\n".to_owned(),
+        true => format!(
+            "\n[vm_service]\nkind = \"{kind}\"\npath = \"/var/lib/landfall/vms\"\n\n[[storage]]\nname = \"default\"\npath = {}\n",
+            toml::Value::from(storage.to_string_lossy().as_ref())
+        ),
+    };
+    NodeConfig::parse(file, &text).map_err(|faults| faults.refusals())?;
+    if hosts_vms && !storage.exists() {
+        make_storage(storage).map_err(|error| unwritable(storage, &error))?;
+    }
+    let written = file
+        .parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| File::create_new(file)?.write_all(text.as_bytes()));
+    written.map_err(|error| unwritable(file, &error))?;
+    let shown = match output {
+        Format::Json => {
+            format!("{}\n", json!({"file": file.to_string_lossy(), "node": node, "advertise": address, "kind": kind}))
+        }
+        Format::Table => Facts::default()
+            .fact("file", file.display())
+            .fact("node", node)
+            .fact("address", format!("{}: allow UDP to ports 7443 and 7444 from both sites", address.ip()))
+            .fact("kind", kind)
+            .each("replicas", hosts_vms.then(|| storage.display()))
+            .fact("next", "`systemctl enable --now landfall`")
+            .text(&console.style),
+    };
+    Ok(console.data(shown.as_bytes())?)
+}
+
+/// Recovery points are readable files. Only root gets to them, and QEMU, which runs a failed-over VM on them.
+fn make_storage(folder: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
+    if let Ok(of_qemu) = fs::metadata(LIBVIRT)
+        && rustix::process::geteuid().is_root()
+    {
+        std::os::unix::fs::chown(folder, None, Some(of_qemu.gid()))?;
+    }
+    fs::set_permissions(folder, Permissions::from_mode(0o710))
+}
+
+fn unwritable(path: &Path, error: &io::Error) -> Refusal {
+    Refusal::new(Class::Failed, "io", format!("{} cannot be created: {error}", path.display()))
+        .remedy("run the command as root")
+}
+
+fn host_name() -> Result<NodeName, Refusal> {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_lowercase();
+    let short = name.split('.').next().filter(|short| *short != "localhost").and_then(|short| short.parse().ok());
+    short.ok_or_else(|| Refusal::invalid("node", &name, "the host's name does not do: give one, such as --node r1"))
+}
+
+/// The first IPv4 address of the interface with the default route; without such a route, the only one that there is.
+fn own_address() -> Result<IpAddr, Refusal> {
+    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let default =
+        routes.lines().filter_map(|line| line.split_once('\t')).find(|(_, rest)| rest.starts_with("00000000"));
+    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let all = all.filter_map(|one| Some((one.interface_name, one.address?.as_sockaddr_in()?.ip())));
+    let all: Vec<_> = all.filter(|(_, address)| !address.is_loopback() && !address.is_link_local()).collect();
+    let found = all.iter().find(|(name, _)| all.len() == 1 || default.is_some_and(|(default, _)| name == default));
+    found.map(|(_, address)| (*address).into()).ok_or_else(|| {
+        Refusal::new(
+            Class::Usage,
+            "no_address",
+            format!("this machine has {} IPv4 addresses and no default route", all.len()),
+        )
+        .field("address")
+        .remedy("choose one of `ip -brief address`, and give it with --address")
+    })
+}

@@ -1,0 +1,92 @@
+//! The names of VMs and nodes for a shell's completion, which asks for them before it tries clap's own script.
+
+use std::time::Duration;
+
+use clap::CommandFactory;
+use clap_complete::Shell;
+use serde_json::Value;
+
+use crate::command::Cli;
+use crate::session::{Ended, Session};
+
+/// Nobody waits longer for a tab.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+const BASH: &str = r#"
+_landfall_with_names() {
+    local name
+    COMPREPLY=()
+    while IFS= read -r name; do
+        printf -v name %q "$name"
+        [[ $name != "$2"* ]] || COMPREPLY+=("$name")
+    done < <(landfall names -- "${COMP_WORDS[@]:1:COMP_CWORD-1}" 2>/dev/null)
+    ((${#COMPREPLY[@]})) || _landfall "$@"
+}
+complete -F _landfall_with_names -o bashdefault -o default landfall
+"#;
+const ZSH: &str = r#"
+_landfall_with_names() {
+    local -a names=(${(f)"$(landfall names -- ${words[2,CURRENT-1]} 2>/dev/null)"})
+    compadd -a names || _landfall "$@"
+}
+compdef _landfall_with_names landfall
+"#;
+const FISH: &str = "complete -c landfall -a '(landfall names -- (commandline -opc)[2..] 2>/dev/null)'\n";
+
+/// What follows clap's script.
+pub(crate) fn script(shell: Shell) -> &'static str {
+    match shell {
+        Shell::Bash => BASH,
+        Shell::Zsh => ZSH,
+        Shell::Fish => FISH,
+        _ => "",
+    }
+}
+
+/// The name of the value that comes after `words`, as the help has it.
+fn next_value(words: &[String]) -> Option<String> {
+    let mut top = Cli::command();
+    top.build();
+    let (mut command, mut option, mut given) = (&top, None, 0);
+    for word in words {
+        if option.take().is_some() {
+            continue;
+        }
+        if word.starts_with('-') {
+            let is_it = |one: &&clap::Arg| {
+                one.get_long().is_some_and(|long| *word == format!("--{long}"))
+                    || one.get_short().is_some_and(|short| *word == format!("-{short}"))
+            };
+            option = command.get_arguments().find(is_it).filter(|one| one.get_action().takes_values());
+        } else if let Some(below) = command.find_subcommand(word) {
+            command = below;
+        } else {
+            given += 1;
+        }
+    }
+    Some(option.or(command.get_positionals().nth(given))?.get_value_names()?.first()?.to_string())
+}
+
+pub(crate) async fn run(words: &[String], session: &mut Session<'_>) -> Result<(), Ended> {
+    let (route, field) = match next_value(words).as_deref() {
+        Some("VM") => ("/v1/vms", "name"),
+        Some("NODE") => ("/v1/nodes", "node"),
+        Some("CAP") => ("/v1/peers", "cap"),
+        _ => return Ok(()),
+    };
+    let rows: Vec<Value> = tokio::time::timeout(DEADLINE, session.fetch(route)).await.unwrap_or(Ok(Vec::new()))?;
+    let names: String = rows.iter().filter_map(|row| Some(format!("{}\n", row[field].as_str()?))).collect();
+    Ok(session.console().data(names.as_bytes())?)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_next_value_is_known_behind_options_and_other_values() {
+        let next =
+            |line: &str| super::next_value(&line.split(' ').map(str::to_owned).collect::<Vec<_>>()).unwrap_or_default();
+        let lines =
+            ["-o json failover unplanned --yes --point 3", "vm move web --to", "node drain", "vm show web", "vm"];
+        assert_eq!(lines.map(next), ["VM", "NODE", "NODE", "", ""]);
+    }
+}

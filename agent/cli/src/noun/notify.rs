@@ -1,0 +1,164 @@
+//! `landfall notify`: delivers the agent's notices. A process apart, because mail programs fail in the agent's sandbox.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::Args;
+use data_encoding::BASE64;
+use hyper::Method;
+use landfall_api::client::Patience;
+use landfall_api::shapes::notice::{INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail};
+use landfall_proto::{Class, Refusal};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::table::printable;
+
+/// How long sendmail or the hook may take.
+const DEADLINE: Duration = Duration::from_secs(30);
+/// The pause while the agent does not answer.
+const AGENT_PAUSE: Duration = Duration::from_secs(5);
+/// How many polls are left out after a notice has reached nobody.
+const RETRY_POLLS: u64 = 10;
+/// The most characters of a subject.
+const SUBJECT_MAX: usize = 200;
+
+#[derive(Debug, Args)]
+pub(crate) struct Notify {
+    /// Delivers one trial notice and ends. Default: off.
+    #[arg(long)]
+    test: bool,
+    /// The program that gets each notice, if it exists: the subject as its argument, the text on its input, and both as
+    /// JSON in LANDFALL_NOTICE. Example: --hook /usr/local/bin/page-me
+    #[arg(long, value_name = "PROGRAM", default_value = "/etc/landfall/notify")]
+    hook: PathBuf,
+}
+
+pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(), Ended> {
+    let (mut delivered, mut trouble) = (false, None);
+    loop {
+        let hook = std::path::absolute(&asked.hook).ok().filter(|hook| hook.exists());
+        let poll = NoticePoll { hook: hook.is_some(), delivered, test: asked.test };
+        let answer = session.client().send(Method::POST, "/v1/notices", Some(&poll), Patience::Quick).await;
+        let NoticeDue { notice, mail, again_seconds } = match answer.and_then(|answer| answer.shape()) {
+            Ok(due) => due,
+            Err(refusal) if asked.test => return Err(refusal.into()),
+            Err(refusal) => {
+                if trouble.replace(refusal.code.clone()) != Some(refusal.code) {
+                    session.console().data(format!("waiting: {}\n", refusal.message).as_bytes())?;
+                }
+                // The answer that was lost may have had another notice: one too many is better than one too few.
+                delivered = false;
+                sleep(AGENT_PAUSE).await;
+                continue;
+            }
+        };
+        (delivered, trouble) = (false, None);
+        let Some(notice) = notice.map(local) else {
+            sleep(Duration::from_secs(again_seconds)).await;
+            continue;
+        };
+        let mut faults = Vec::new();
+        for (way, outcome) in deliver(&notice, mail.as_deref(), hook.as_deref()).await {
+            delivered |= outcome.is_ok();
+            match outcome {
+                Ok(()) => session.console().data(format!("{way}: {}\n", notice.subject).as_bytes())?,
+                Err(fault) => faults.push(fault),
+            }
+        }
+        if asked.test {
+            faults.extend((!delivered && faults.is_empty()).then(|| nobody(&asked.hook)));
+            return if faults.is_empty() { Ok(()) } else { Err(faults.into()) };
+        }
+        let priority = if std::env::var_os("JOURNAL_STREAM").is_some() { "<3>" } else { "" };
+        faults.iter().for_each(|fault| session.console().message(&format!("{priority}{fault}\n")));
+        if !delivered {
+            sleep(Duration::from_secs(again_seconds * RETRY_POLLS)).await;
+        }
+    }
+}
+
+fn nobody(hook: &Path) -> Refusal {
+    Refusal::new(Class::Failed, "nobody_to_notify", "nobody would be notified")
+        .remedy(format!("run `landfall settings set notify_mail=ADDRESS`, or put a program at {}", hook.display()))
+}
+
+fn local(notice: Notice) -> Notice {
+    let style = Style { width: None, zone: Some(jiff::tz::TimeZone::system()) };
+    let subject = printable(&style.times(&notice.subject)).chars().take(SUBJECT_MAX).collect();
+    Notice { subject, text: style.times(&notice.text), ..notice }
+}
+
+async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Vec<(String, Result<(), Refusal>)> {
+    let mut outcomes = Vec::new();
+    if let Some(to) = mail {
+        let mut command = Command::new(sendmail().unwrap_or_else(|| "sendmail".into()));
+        let sent = feed(command.args(["-i", "-t"]), &message(to, notice)).await;
+        outcomes.push((format!("mailed to {to}"), sent.map_err(|fault| fault.remedy(INSTALL_SENDMAIL))));
+    }
+    if let Some(hook) = hook {
+        let mut command = Command::new(hook);
+        command.arg(&notice.subject).env("LANDFALL_NOTICE", serde_json::to_string(notice).unwrap_or_default());
+        let remedy = "make it executable and let it exit with 0; `landfall notify --test` tries it";
+        outcomes.push((
+            format!("given to {}", hook.display()),
+            feed(&mut command, &notice.text).await.map_err(|fault| fault.remedy(remedy)),
+        ));
+    }
+    outcomes
+}
+
+/// Runs a program with `input`. What it says goes to this one's standard error.
+async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
+    let program = command.as_std().get_program().to_string_lossy().into_owned();
+    let run = async {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
+        if let Some(mut pipe) = child.stdin.take() {
+            // A hook need not read it.
+            _ = pipe.write_all(input.as_bytes()).await;
+        }
+        child.wait().await
+    };
+    let why = match timeout(DEADLINE, run).await {
+        Ok(Ok(status)) if status.success() => return Ok(()),
+        Ok(Ok(status)) => format!("ended with {status}"),
+        Ok(Err(error)) => format!("cannot be run: {error}"),
+        Err(_) => format!("did not end within {} s", DEADLINE.as_secs()),
+    };
+    Err(Refusal::new(Class::Failed, "not_delivered", format!("a notice was not delivered: {program} {why}")))
+}
+
+fn message(to: &str, notice: &Notice) -> String {
+    let mut subject = notice.subject.clone();
+    if !subject.is_ascii() || subject.contains("=?") {
+        // RFC 2047: each word has whole characters, and a line at most 76 bytes.
+        let letters: Vec<char> = subject.chars().collect();
+        let word = |some: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(some).as_bytes()));
+        subject = letters.chunks(9).map(word).collect::<Vec<_>>().join("\n ");
+    }
+    let lines = Style { width: Some(76), zone: None };
+    let text: String = notice.text.lines().map(|line| lines.paragraph("", line)).collect();
+    format!(
+        "To: {to}\nSubject: {subject}\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\
+         Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n{text}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_add_a_header() {
+        let mail = |subject: &str| {
+            let level = landfall_api::shapes::doctor::Level::Ok;
+            message("a@b", &local(Notice { level, subject: subject.into(), text: String::new(), findings: Vec::new() }))
+        };
+        assert!(mail("x\nBcc: c@d").starts_with("To: a@b\nSubject: x\\nBcc: c@d\nAuto"));
+        assert!(mail("Büro").starts_with("To: a@b\nSubject: =?UTF-8?B?QsO8cm8=?=\nAuto"));
+    }
+}

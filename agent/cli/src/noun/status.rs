@@ -1,0 +1,92 @@
+//! `landfall status` and `landfall web`: the whole at a glance.
+
+use landfall_api::shapes::cluster::ClusterStatus;
+use landfall_api::shapes::doctor::DoctorReport;
+use landfall_api::shapes::node::NodeState;
+use landfall_api::shapes::peer::PeerStatus;
+use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
+use landfall_api::web::Page;
+use landfall_proto::Refusal;
+use serde::Serialize;
+
+use crate::amount::seconds;
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::table::{Facts, ToText, joined, or_dash, word};
+
+/// Everything that is asked for.
+#[derive(Serialize)]
+pub(super) struct Whole {
+    pub cluster: ClusterStatus,
+    pub peers: Vec<PeerStatus>,
+    pub vms: Vec<VmStatus>,
+    pub doctor: DoctorReport,
+}
+
+impl Whole {
+    /// Takes less than the ten seconds that monitoring programs allow.
+    pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
+        let (cluster, peers, vms, doctor) = tokio::try_join!(
+            session.fetch("/v1/cluster"),
+            session.fetch("/v1/peers"),
+            session.fetch("/v1/vms"),
+            session.fetch("/v1/doctor?wait_seconds=8")
+        )?;
+        Ok(Self { cluster, peers, vms, doctor })
+    }
+
+    /// What the loss of a site would cost now.
+    pub(super) fn exposure(&self) -> String {
+        match self.vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
+            None => "no VM is being replicated".to_owned(),
+            Some((u64::MAX, name)) => format!("no recovery point of {name} is known here"),
+            Some((age, name)) => format!("at most {} would be lost ({name})", seconds(age)),
+        }
+    }
+}
+
+pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), Ended> {
+    let whole = Whole::fetch(session).await?;
+    session.show(&whole)
+}
+
+impl ToText for Whole {
+    fn text(&self, style: &Style) -> String {
+        let Self { cluster, peers, vms, doctor } = self;
+        let away = cluster.members.iter().filter(|member| member.state != NodeState::Up);
+        let away: Vec<String> = away.map(|member| format!(", {} {}", member.node, word(&member.state))).collect();
+        let (all, owner) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
+        let quorum = if cluster.quorate { format!("owner {owner}") } else { "no quorum".to_owned() };
+        let peers: Vec<String> = peers
+            .iter()
+            .map(|peer| format!("{}{}", peer.cluster, if peer.silent_since.is_some() { " (silent)" } else { "" }))
+            .collect();
+        let idle = vms.iter().filter(|vm| vm.state == ReplicationState::Disabled).count();
+        let replicas = vms.iter().filter(|vm| vm.role != VmRole::Primary).count();
+        let facts = Facts::default()
+            .fact("site", format!("{} ({}), asked at {}", cluster.cluster, cluster.cap, cluster.node))
+            .fact("nodes", format!("{} of {all} up{}; {quorum}", all - away.len(), away.concat()))
+            .fact("peers", joined(&peers))
+            .fact("VMs", format!("{} sent, {replicas} received, {idle} not replicated", vms.len() - idle - replicas))
+            .fact("exposure", self.exposure());
+        let Some((first, more)) = doctor.shown().split_first() else {
+            return facts.fact("to do", "nothing").text(style);
+        };
+        facts
+            .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
+            .fact("to do", &first.remedy)
+            .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))
+            .text(style)
+    }
+}
+
+pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ended> {
+    let cluster: ClusterStatus = session.fetch("/v1/cluster").await?;
+    let page = Page::open(session.client().clone(), port).await?;
+    session.console().data(format!("{}\n", page.address).as_bytes())?;
+    let tunnel = format!("ssh -L {0}:127.0.0.1:{0} {1}", page.port, cluster.node);
+    session.console().hint(&format!(
+        "Whoever has this address can do all that you can. From another machine: `{tunnel}`. Ctrl-C ends it."
+    ));
+    match page.serve().await {}
+}

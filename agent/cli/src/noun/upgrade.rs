@@ -1,0 +1,109 @@
+//! `landfall cluster upgrade --check`: in which order to upgrade, and whether this node may restart now.
+
+use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
+use landfall_api::shapes::doctor::Level;
+use landfall_api::shapes::node::{MemberRole, NodeState};
+use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
+use serde::Serialize;
+
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::table::{Facts, Table, ToText, or_dash, word};
+
+#[derive(Serialize)]
+struct Advice {
+    /// The version of this program.
+    program: &'static str,
+    /// Witnesses first, the owner last.
+    order: Vec<MemberStatus>,
+    /// The worst first.
+    remarks: Vec<Remark>,
+}
+
+#[derive(Serialize, PartialEq, Eq)]
+struct Remark {
+    level: Level,
+    message: String,
+}
+
+pub(super) async fn check(session: &mut Session<'_>) -> Result<(), Ended> {
+    let (cluster, vms): (ClusterStatus, Vec<VmStatus>) =
+        tokio::try_join!(session.fetch("/v1/cluster"), session.fetch("/v1/vms"))?;
+    let mut remarks = vec![of_quorum(&cluster)];
+    remarks.extend(vms.iter().filter_map(|vm| of_vm(&cluster, vm)));
+    let first = vms.iter().filter(|vm| vm.role == VmRole::Primary).filter_map(|vm| vm.connection_point.as_ref());
+    for cap in first.collect::<std::collections::BTreeSet<_>>() {
+        remarks.push(Remark {
+            level: Level::Ok,
+            message: format!("{cap} keeps replicas of this site: best upgrade it first"),
+        });
+    }
+    remarks.sort_by_key(|remark| std::cmp::Reverse(remark.level));
+    let code = match remarks[0].level {
+        Level::Ok => 0,
+        Level::Warning => 1,
+        Level::Critical => 3,
+    };
+    let mut order = cluster.members;
+    order.sort_by_key(|member| (member.role != MemberRole::Witness, cluster.owner.as_ref() == Some(&member.node)));
+    session.show(&Advice { program: env!("CARGO_PKG_VERSION"), order, remarks })?;
+    Err(Ended::Exit(code))
+}
+
+fn is_up(member: &MemberStatus) -> bool {
+    matches!(member.state, NodeState::Up | NodeState::Drained)
+}
+
+fn of_quorum(cluster: &ClusterStatus) -> Remark {
+    let (me, voters) = (&cluster.node, || cluster.members.iter().filter(|member| member.role != MemberRole::Learner));
+    let keeps_majority = 2 * voters().filter(|voter| is_up(voter) && voter.node != *me).count() > voters().count();
+    let (level, message) = match (cluster.members.iter().find(|member| !is_up(member)), keeps_majority) {
+        (Some(away), false) => (Level::Critical, format!("{} is away: without {me} there is no majority", away.node)),
+        (Some(away), true) => (Level::Warning, format!("{} is away: wait until it is back", away.node)),
+        (None, true) => (Level::Ok, format!("every member answers, and a majority stays without {me}")),
+        // No waiting would change that.
+        (None, false) => (
+            Level::Ok,
+            format!("every member answers; with fewer than three voters, the broker pauses while {me} restarts"),
+        ),
+    };
+    Remark { level, message }
+}
+
+fn of_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
+    use ReplicationState::{
+        FailedOverWaitingCompletion, InitialReplication, Moving, PreparedForFailover, Resynchronizing, Seeding,
+    };
+    let lacks_copy = vm.health_details.iter().any(|reason| reason.code == "copies_missing");
+    let (level, what) = match vm.state {
+        _ if lacks_copy && vm.in_sync.iter().eq([&cluster.node]) => {
+            (Level::Critical, "its only copy is on this node: wait for the second")
+        }
+        _ if lacks_copy => (Level::Warning, "its second copy is not complete"),
+        InitialReplication | Seeding | Moving | Resynchronizing => {
+            (Level::Warning, "it is being copied or compared; after a restart its disks are read again")
+        }
+        PreparedForFailover | FailedOverWaitingCompletion => (Level::Warning, "its failover is not finished"),
+        _ => return None,
+    };
+    Some(Remark { level, message: format!("{}: {what}", vm.name) })
+}
+
+impl ToText for Advice {
+    fn text(&self, style: &Style) -> String {
+        let mut table = Table::new(["ORDER", "NODE", "ROLE", "STATE", "VERSION", "LEVEL"]);
+        for (member, number) in self.order.iter().zip(1_u32..) {
+            table.row([
+                number.to_string(),
+                member.node.to_string(),
+                word(&member.role),
+                word(&member.state),
+                or_dash(member.version.as_ref()),
+                or_dash(member.level),
+            ]);
+        }
+        let facts = Facts::default().fact("program", self.program);
+        let facts = self.remarks.iter().fold(facts, |facts, remark| facts.fact(&word(&remark.level), &remark.message));
+        format!("{}\n{}", table.text(style), facts.text(style))
+    }
+}

@@ -1,0 +1,133 @@
+//! What people read when a VM's host or site is lost: the one command that brings it up, and where to give it.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::failover::FailoverAction;
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::model::Replica;
+use landfall_store::state::State;
+
+use super::reason::{Reasons, Verdict};
+
+/// No node of the cluster that runs a VM answers the cluster of its replica.
+pub const PRIMARY_SILENT: &str = "primary_silent";
+/// The same, about that cluster.
+pub const PEER_SILENT: &str = "peer_silent";
+
+/// The command, with the VM's name if that is one plain word of a shell and no other VM's.
+fn command(state: &State, vm: VmId) -> String {
+    let all = || state.replicas.values().map(|one| &one.vm).chain(state.primaries.values().map(|one| &one.vm));
+    let is_plain = |name: &&str| {
+        !name.starts_with('-')
+            && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
+            && all().all(|other| other.id == vm || other.name.as_str() != *name)
+    };
+    let name = all().find(|one| one.id == vm).map(|one| one.name.as_str()).filter(is_plain);
+    format!("landfall failover unplanned {} --wait", name.map_or_else(|| vm.to_string(), str::to_owned))
+}
+
+/// What to do if the VM is down where it ran; `None` if it has no replica, or is failed over already.
+pub fn remedy(state: &State, vm: VmId) -> Option<String> {
+    let has_left = state.departures.get(&vm).is_some_and(|departure| departure.state.released().is_some());
+    if has_left || state.promotions.contains(&vm) || state.rivals.contains(&vm) {
+        return None;
+    }
+    let site = match state.primaries.get(&vm) {
+        Some(primary) => format!("the other site ({})", primary.to),
+        None => format!("this site ({})", state.cap().filter(|_| state.replicas.contains(&vm))?),
+    };
+    Some(format!("if the VM is down, bring it up on any node of {site}: `{}`", command(state, vm)))
+}
+
+fn with_remedy(state: &State, vm: VmId, codes: &[&str], mut verdict: Verdict) -> Verdict {
+    for detail in verdict.details.iter_mut().filter(|detail| codes.contains(&detail.code.as_str())) {
+        detail.remedy = remedy(state, vm);
+    }
+    verdict
+}
+
+/// `verdict` at the VM's own cluster.
+pub fn at_primary(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
+    with_remedy(state, vm, &["sender_silent", "no_sender"], verdict)
+}
+
+/// `verdict` at the replica's cluster. `lost` is the age in seconds of the newest point that can run.
+pub fn at_replica(
+    state: &State,
+    replica: &Replica,
+    silent: Option<UnixMillis>,
+    lost: Option<u64>,
+    verdict: Verdict,
+) -> Verdict {
+    let vm = replica.vm.id;
+    let Some(lost) = lost.filter(|_| replica.stopped.is_none() && !state.promotions.contains(&vm)) else {
+        return verdict;
+    };
+    let mut reasons = Reasons::from(vm, verdict.details);
+    if let Some(since) = silent {
+        let message = format!(
+            "its site {} has been silent since {}; the newest recovery point is {} old",
+            replica.primary,
+            Utc(since),
+            span(lost)
+        );
+        reasons.critical(PRIMARY_SILENT, message, command(state, vm));
+    }
+    with_remedy(state, vm, &[PRIMARY_SILENT, "point_late"], reasons.verdict(verdict.state))
+}
+
+/// The refusal of a failover that was tried at the wrong site, or of the wrong kind for a VM that is down.
+pub fn refused(state: &State, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
+    let misses = match action {
+        FailoverAction::Planned => {
+            ["no_primary", "not_replicating", "no_quorum", "timed_out"].contains(&refusal.code.as_str())
+        }
+        FailoverAction::Unplanned => refusal.code == "no_replica",
+        _ => false,
+    };
+    let Some(remedy) = remedy(state, vm).filter(|_| misses) else { return refusal };
+    let otherwise = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
+    refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
+}
+
+/// The finding about a silent peer.
+pub fn silent_peer(cap: &Fqdn, since: UnixMillis) -> Finding {
+    Finding {
+        level: Level::Critical,
+        code: PEER_SILENT.to_owned(),
+        about: cap.to_string(),
+        message: format!("none of its nodes has answered since {}", Utc(since)),
+        remedy: "find out whether that site is down, or only the line to it: then its VMs still run".to_owned(),
+    }
+}
+
+/// `findings` without those that only follow from another one. VMs that may be down come first.
+pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
+    let about =
+        |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
+    let (down, silent, orphans) = (about("node_down"), about(PEER_SILENT), about(PRIMARY_SILENT));
+    let peers = state.peers.values().filter(|peer| silent.contains(&peer.list.cap.as_str()));
+    let gone: Vec<&str> =
+        peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down.clone()).collect();
+    let follows = |finding: &Finding| match finding.code.as_str() {
+        "unreachable_control" | "unreachable_data" | "no_answer" => {
+            finding.about.split(" -> ").any(|end| gone.contains(&end))
+        }
+        "quorum_at_risk" => !down.is_empty(),
+        "point_late" => orphans.contains(&finding.about.as_str()),
+        _ => false,
+    };
+    let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
+    causes.sort_by_key(|finding| !matches!(finding.code.as_str(), PRIMARY_SILENT | "sender_silent"));
+    causes
+}
+
+/// Seconds for people, rounded up: a loss is never made to look smaller.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds.div_ceil(60)),
+        _ => format!("{} h", seconds.div_ceil(3600)),
+    }
+}

@@ -1,0 +1,198 @@
+//! When operators are notified: of conditions that last, all in one notice, again after days, and when they are over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::notified::Notified;
+
+use super::night::PRIMARY_SILENT;
+
+/// The warnings that are worth a notice; everything critical is.
+const WARNINGS: [&str; 9] = [
+    "point_late",
+    "disk_left_out",
+    "no_application_point",
+    "guest_frozen",
+    "paused_for_room",
+    "storage_low",
+    "copy_fault",
+    "certificate_expires",
+    "vm_service",
+];
+/// What does not pass, and so is not waited for.
+const IMMEDIATE: [&str; 3] = ["point_damaged", "copy_damaged", "branched"];
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// What a notice is to say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct News {
+    /// What is open, the new first.
+    pub open: Vec<Finding>,
+    /// How many of those are new.
+    pub new: usize,
+    /// The conditions that are over, and how many seconds each lasted.
+    pub over: Vec<(String, u64)>,
+}
+
+/// Follows conditions over time.
+#[derive(Debug, Default)]
+pub struct Watcher {
+    /// What people know.
+    pub notified: Notified,
+    /// What they will know once the last notice is delivered.
+    offered: Option<Notified>,
+    /// What the cluster had committed of that when it was last compared.
+    committed: Notified,
+    /// Since when each condition is there, and since when each that people know of is gone.
+    present: BTreeMap<String, UnixMillis>,
+    absent: BTreeMap<String, UnixMillis>,
+}
+
+fn name(finding: &Finding) -> String {
+    let mut name = format!("{} {}", finding.code, finding.about);
+    while name.len() > Notified::MAX {
+        name.pop();
+    }
+    name
+}
+
+impl Watcher {
+    /// Takes in whether the last notice was delivered, and what another owner has `committed` since.
+    pub fn conclude(&mut self, delivered: bool, committed: &Notified) {
+        if self.committed != *committed {
+            (self.committed, self.notified) = (committed.clone(), committed.clone());
+        }
+        if let Some(offered) = self.offered.take().filter(|_| delivered) {
+            self.notified = offered;
+        }
+    }
+
+    /// Whether it follows any condition.
+    pub fn is_concerned(&self) -> bool {
+        !self.present.is_empty() || !self.notified.conditions.is_empty()
+    }
+
+    /// It does not check for a while: what it sees afterwards may not have lasted.
+    pub fn forget_sightings(&mut self) {
+        self.present.clear();
+        self.absent.clear();
+    }
+
+    /// The news that are due. Only `causes` are reported, but nothing among `all` findings is over.
+    pub fn check(&mut self, all: &[Finding], causes: &[Finding], after: Duration, now: UnixMillis) -> Option<News> {
+        let (known, after) = (&self.notified.conditions, after.as_secs() * 1000);
+        let age = |since: UnixMillis| now.0.abs_diff(since.0);
+        let since = |times: &BTreeMap<String, UnixMillis>, name: String| {
+            (name.clone(), times.get(&name).copied().unwrap_or(now))
+        };
+        self.present = all.iter().chain(causes).map(|finding| since(&self.present, name(finding))).collect();
+        let gone = known.keys().filter(|name| !self.present.contains_key(*name));
+        self.absent = gone.map(|name| since(&self.absent, name.clone())).collect();
+
+        let over = self.absent.iter().filter(|(_, since)| age(**since) >= after);
+        let over: BTreeMap<_, _> =
+            over.map(|(name, end)| (name.clone(), end.0.saturating_sub(known[name].0) / 1000)).collect();
+        let matters = causes.iter().filter(|one| one.level == Level::Critical || WARNINGS.contains(&one.code.as_str()));
+        let (old, mut new): (Vec<_>, Vec<_>) = matters.partition(|finding| known.contains_key(&name(finding)));
+        let is_immediate = |finding: &Finding| IMMEDIATE.contains(&finding.code.as_str());
+        new.retain(|finding| is_immediate(finding) || age(self.present[&name(finding)]) >= after);
+
+        let mut conditions = known.clone();
+        conditions.retain(|name, _| !over.contains_key(name));
+        // Half of the room is for the first condition of each kind: a hundred late VMs must not hide a dead site.
+        let mut kinds: BTreeSet<String> =
+            conditions.keys().filter_map(|name| name.split(' ').next()).map(str::to_owned).collect();
+        for finding in &new {
+            let room = if kinds.insert(finding.code.clone()) { Notified::MAX } else { Notified::MAX / 2 };
+            conditions.extend((conditions.len() < room).then(|| since(&self.present, name(finding))));
+        }
+        let has_changed = conditions != *known;
+        let hurries = conditions.is_empty() || new.iter().any(|one| is_immediate(one) || one.code == PRIMARY_SILENT);
+        let pause = match (has_changed, hurries) {
+            (true, true) => after,
+            (true, false) => 3 * after,
+            (false, _) if old.is_empty() => return None,
+            (false, _) => DAY_MS << self.notified.reminders.min(2),
+        };
+        if age(self.notified.at) < pause {
+            return None;
+        }
+        let reminders = if has_changed { 0 } else { self.notified.reminders.saturating_add(1) };
+        self.offered = Some(Notified { at: now, reminders, conditions });
+        Some(News {
+            new: new.len(),
+            open: new.into_iter().chain(old).cloned().collect(),
+            over: over.into_iter().collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AFTER: Duration = Duration::from_secs(300);
+
+    fn finding(code: &str, about: u64) -> Finding {
+        Finding {
+            level: Level::Critical,
+            code: code.into(),
+            about: about.to_string(),
+            message: String::new(),
+            remedy: String::new(),
+        }
+    }
+
+    /// For each notice: its minute, how much is new, and how much is over. Every hour another node is the owner.
+    fn notices(minutes: u64, delivered_from: u64, found: impl Fn(u64) -> Vec<Finding>) -> Vec<(u64, usize, usize)> {
+        let (mut watcher, mut all) = (Watcher::default(), Vec::new());
+        for minute in 0..minutes {
+            let (found, now) = (found(minute), UnixMillis(100 * DAY_MS + minute * 60_000));
+            all.extend(watcher.check(&found, &found, AFTER, now).map(|news| (minute, news.new, news.over.len())));
+            watcher.conclude(minute >= delivered_from, &watcher.notified.clone());
+            assert!(watcher.notified.fits());
+            if minute % 60 == 59 {
+                let committed = std::mem::take(&mut watcher).notified;
+                watcher.conclude(false, &committed);
+            }
+        }
+        all
+    }
+
+    fn down(is: bool) -> Vec<Finding> {
+        is.then(|| finding("node_down", 1)).into_iter().collect()
+    }
+
+    #[test]
+    fn what_lasts_is_reported_then_after_one_two_and_four_days_and_when_it_is_over() {
+        let found = notices(12_000, 0, |minute| down(minute < 11_000));
+        assert_eq!(found, [(5, 1, 0), (1445, 0, 0), (4325, 0, 0), (10_085, 0, 0), (11_005, 0, 1)]);
+    }
+
+    #[test]
+    fn what_passes_is_not_reported_and_what_flaps_only_once() {
+        assert_eq!(notices(200, 0, |minute| down(minute % 5 != 0)), []);
+        assert_eq!(notices(200, 0, |minute| down(minute % 10 < 7)), [(5, 1, 0)]);
+    }
+
+    #[test]
+    fn a_notice_that_reaches_nobody_comes_again() {
+        assert_eq!(notices(20, 6, |_| down(true)), [(5, 1, 0), (6, 1, 0)]);
+    }
+
+    #[test]
+    fn new_trouble_each_minute_makes_a_notice_each_quarter_of_an_hour() {
+        let found = notices(40, 0, |minute| (0..=minute).map(|vm| finding("cannot_send", vm)).collect());
+        assert_eq!(found, [(5, 1, 0), (20, 15, 0), (35, 15, 0)]);
+    }
+
+    #[test]
+    fn a_thousand_conditions_make_no_storm_and_hide_no_damage() {
+        let late = || (0..1000).map(|vm| finding("point_late", vm));
+        let found =
+            notices(90, 0, |minute| late().chain((minute >= 12).then(|| finding("point_damaged", 7))).collect());
+        assert_eq!(found.iter().map(|notice| notice.0).collect::<Vec<_>>(), [5, 12]);
+    }
+}

@@ -1,0 +1,56 @@
+//! The words of a notice. Its subject alone says what matters, for a telephone at night.
+
+use landfall_api::shapes::doctor::Level;
+use landfall_api::shapes::notice::Notice;
+
+use super::night::span;
+use super::notice::News;
+
+/// The most findings in one notice: it must fit into a variable of a hook's environment.
+const FINDINGS_MAX: usize = 30;
+
+/// Who sends it.
+pub struct Origin {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The node's.
+    pub node: String,
+}
+
+/// The notice of `news`.
+pub fn of(from: &Origin, news: News) -> Notice {
+    let News { mut open, new, over } = news;
+    let ended = |(name, seconds): &(String, u64)| {
+        let (code, about) = name.split_once(' ').unwrap_or_default();
+        format!("{about}: {} is over, after {}", code.replace('_', " "), span(*seconds))
+    };
+    let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+    let subject = match (open.first(), over.first()) {
+        (Some(first), _) if new > 0 => format!("{}: {}{}", first.about, first.message, more(open.len())),
+        (Some(_), Some(first)) => format!("{}; {} still open", ended(first), open.len()),
+        (Some(first), None) => format!("still open: {}: {}{}", first.about, first.message, more(open.len())),
+        (None, first) => first.map(ended).unwrap_or_default() + &more(over.len()),
+    };
+    let level = open.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
+    let left_out = open.drain(open.len().min(FINDINGS_MAX)..).count();
+    let mut parts: Vec<String> =
+        open.iter().map(|one| format!("{}: {}\nWhat to do: {}", one.about, one.message, one.remedy)).collect();
+    parts.extend((left_out > 0).then(|| format!("And {left_out} more.")));
+    parts.extend(over.iter().map(ended));
+    Notice { level, findings: open, ..signed(from, &subject, &parts.join("\n\n")) }
+}
+
+/// The notice of `landfall notify --test`.
+pub fn trial(from: &Origin) -> Notice {
+    signed(
+        from,
+        &format!("a test from {}", from.node),
+        "This is how Landfall reports trouble. Nothing needs to be done.",
+    )
+}
+
+fn signed(Origin { cluster, node }: &Origin, subject: &str, text: &str) -> Notice {
+    let text =
+        format!("{text}\n\nSent by node {node} of {cluster}. `landfall doctor` there shows how it stands now.\n");
+    Notice { level: Level::Ok, subject: format!("[{cluster}] {subject}"), text, findings: Vec::new() }
+}

@@ -1,0 +1,35 @@
+//! What a node remembers for its operators: which peers are silent, and what it has seen of trouble.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use landfall_proto::id::{Fqdn, UnixMillis};
+
+use crate::decide::notice::Watcher;
+
+/// Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Watch(Arc<Mutex<Watched>>);
+
+/// What is remembered.
+#[derive(Debug, Default)]
+pub struct Watched {
+    /// The peers of which no node answers, and since when.
+    pub silent: BTreeMap<Fqdn, UnixMillis>,
+    /// The conditions of the site, while this node owns the CAP.
+    pub site: Watcher,
+    /// That there is no owner, which each node reports itself.
+    pub alone: Watcher,
+}
+
+impl Watch {
+    /// Never held across a wait.
+    pub fn lock(&self) -> MutexGuard<'_, Watched> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Since when `peer` is silent, if it is.
+    pub fn silent_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
+        self.lock().silent.get(peer).copied()
+    }
+}

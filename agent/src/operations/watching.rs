@@ -1,0 +1,115 @@
+//! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only tells people.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
+use landfall_proto::Refusal;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::ControlRequest;
+use landfall_proto::model::Command;
+use landfall_proto::model::notified::Notified;
+
+use super::{clusters, doctor};
+use crate::agent::Agent;
+use crate::decide::{night, notice_text};
+use crate::membership::peers::first_answer;
+use crate::node::parts::Parts;
+
+/// How often the peers are asked, and for how long none of their nodes answers before they count as silent: longer than
+/// the restart of an agent takes.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+const SILENT_AFTER_MS: u64 = 15_000;
+
+/// Keeps track of which peers are silent, as long as the agent runs.
+pub async fn watch_peers(agent: Agent) {
+    let mut failing = BTreeMap::new();
+    loop {
+        tokio::time::sleep(ASK_EVERY).await;
+        let Ok(Parts { node, watch, .. }) = &agent.control() else { continue };
+        let (state, asked_at) = (node.state(), node.outside.clock.wall());
+        let in_use = |cap| {
+            state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
+        };
+        let asked = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
+            first_answer(node, peer, &ControlRequest::Clock).await.is_err().then(|| peer.list.cap.clone())
+        });
+        let failed = join_all(asked).await.into_iter().flatten();
+        failing = failed.map(|cap| (cap.clone(), failing.get(&cap).copied().unwrap_or(asked_at))).collect();
+        let (mut silent, now) = (failing.clone(), node.outside.clock.wall());
+        silent.retain(|_, since| now.0.saturating_sub(since.0) >= SILENT_AFTER_MS);
+        let before = std::mem::replace(&mut watch.lock().silent, silent.clone());
+        for cap in silent.keys().filter(|cap| !before.contains_key(cap)) {
+            node.events.record(Happening::warning(night::PEER_SILENT, format!("no node of {cap} answers")));
+        }
+    }
+}
+
+/// What `doctor` says of silent peers and of this node's installation.
+pub(super) fn findings(control: &Parts) -> Vec<Finding> {
+    let mut found: Vec<Finding> =
+        control.watch.lock().silent.iter().map(|(cap, since)| night::silent_peer(cap, *since)).collect();
+    let mut warn = |code: &str, message: &str, remedy: &str| {
+        let about = control.node.name.to_string();
+        found.push(Finding {
+            level: Level::Warning,
+            code: code.into(),
+            about,
+            message: message.into(),
+            remedy: remedy.into(),
+        });
+    };
+    if control.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
+        warn("no_sendmail", "notify_mail is set, but this node cannot send mail", INSTALL_SENDMAIL);
+    }
+    if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
+        let remedy = "restart it, which no VM notices: `systemctl restart landfall-vms landfall`";
+        warn("program_replaced", "the program on disk is not the one that runs", remedy);
+    }
+    found
+}
+
+/// The notice that this node is to deliver now, if any.
+pub(super) async fn poll(control: &Parts, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
+    let Parts { node, watch, .. } = control;
+    let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
+    let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
+    let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
+    let from = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
+    if asked.test {
+        return Ok(NoticeDue { notice: Some(notice_text::trial(&from)), ..due });
+    }
+    let (owns, committed) = (node.owner.acting().is_some(), node.state().notified.clone());
+    let (site, has_reported_alone) = {
+        let mut watched = watch.lock();
+        watched.site.conclude(asked.delivered, &committed);
+        watched.alone.conclude(asked.delivered, &Notified::default());
+        (watched.site.notified.clone(), watched.alone.is_concerned())
+    };
+    if owns && site != *committed {
+        let told = format!("operators were notified; {} conditions are open", site.conditions.len());
+        match node.proposer.commit(Command::Notified(Form, site)).await {
+            Ok(_) => node.events.record(Happening::info("notified", told)),
+            Err(refusal) => tracing::debug!(%refusal, "another owner would repeat the last notice"),
+        }
+    }
+    if !owns {
+        watch.lock().site.forget_sightings();
+    }
+    let speaks = owns || has_reported_alone || !cluster.quorate || cluster.owner.is_none();
+    if !speaks || (due.mail.is_none() && !asked.hook) {
+        return Ok(due);
+    }
+    let report = doctor::examine(control, None).await?;
+    let (now, after) = (node.outside.clock.wall(), settings.notify_after);
+    let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), "no_quorum" | "no_owner");
+    let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);
+    let mut watched = watch.lock();
+    let news = watched.alone.check(&ownerless, &ownerless, after, now);
+    let news = news.or_else(|| owns.then(|| watched.site.check(&report.findings, &causes, after, now))?);
+    due.notice = news.map(|news| notice_text::of(&from, news));
+    Ok(due)
+}

@@ -1,0 +1,7 @@
+# After an installation or upgrade. Only what runs is restarted, and never landfall-guests: that would shut the VMs down.
+systemd-sysusers landfall.conf
+systemd-tmpfiles --create landfall.conf || true
+if [ -d /run/systemd/system ]; then
+  systemctl daemon-reload || true
+  systemctl try-restart landfall-vms.service landfall.service landfall-notify.service || true
+fi

@@ -1,0 +1,75 @@
+# Machines with systemd as their first process, each an overlay over the folder $system, with processes, mounts, control
+# groups and a network of their own. For bash, in mount and network namespaces of the caller's own, with a folder $work.
+
+groups=$(findmnt -nt cgroup2 -o TARGET | head -n 1)/${work##*/}
+declare -A first outer
+ip link add lan type bridge
+ip link set lan up
+
+# eventually COMMAND...: waits up to two minutes until it succeeds.
+eventually() {
+  local end=$((SECONDS + 120))
+  until "$@" >"$work/last" 2>&1; do
+    ((SECONDS < end)) || { echo "never succeeded: $*" && cat "$work/last" && return 1; }
+    sleep 0.2
+  done
+}
+
+# at NAME COMMAND...
+at() {
+  nsenter --target "${first[$1]}" --all --root --wd env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 "${@:2}"
+}
+
+become_systemd() {
+  cd "$2"
+  mount -t proc proc proc
+  # Read-only, or this systemd would configure the whole machine.
+  mount --bind -o ro proc/sys proc/sys
+  mount -t sysfs -o ro sysfs sys
+  mount -t cgroup2 cgroup2 sys/fs/cgroup
+  for folder in run dev; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+  mkdir -p dev/{pts,shm,net} .old
+  cp -a --parents /dev/{null,zero,full,random,urandom,tty} .
+  mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
+  ln -s pts/ptmx dev/ptmx
+  echo "$1" >etc/hostname
+  pivot_root . .old
+  cd /
+  umount -l /.old
+  exec env -i container=other /lib/systemd/systemd
+}
+
+has_booted() {
+  first[$1]=$(pgrep -P "${outer[$1]}" -x systemd) && [[ $(at "$1" systemctl is-system-running) =~ running|degraded ]]
+}
+
+# boot NAME NUMBER: its files are in $work/NAME and stay for the next boot; its address is 10.78.0.NUMBER.
+boot() {
+  mkdir -p "$work/$1"{,.new,.work} "$groups"
+  mountpoint -q "$work/$1" || mount -t overlay -o "lowerdir=$system,upperdir=$work/$1.new,workdir=$work/$1.work" overlay "$work/$1"
+  (
+    echo $BASHPID >"$(mktemp -d "$groups/XXXX")/cgroup.procs"
+    exec unshare --fork --kill-child --pid --mount --uts --ipc --cgroup --net \
+      bash -ec "$(declare -f become_systemd); become_systemd \"\$@\"" boot "$1" "$work/$1" </dev/null >"$work/$1.log" 2>&1
+  ) &
+  outer[$1]=$!
+  eventually has_booted "$1"
+  ip link add "box$!" master lan up type veth peer name eth0 netns "${first[$1]}"
+  at "$1" sh -c "ip address add 10.78.0.$2/24 dev eth0 && ip link set eth0 up"
+}
+
+# until_off NAME
+until_off() {
+  wait "${outer[$1]}" || true
+  unset "first[$1]"
+}
+
+cut_power() {
+  kill -9 "${first[$1]}"
+  until_off "$1"
+}
+
+remove_boxes() {
+  for name in "${!first[@]}"; do cut_power "$name"; done
+  find "$groups" -depth -type d -delete
+}

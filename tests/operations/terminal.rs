@@ -1,0 +1,93 @@
+//! What a person reads and types on a terminal of 80 columns, by day and at night.
+
+use std::io::{Read, Write};
+use std::process::{Child, Command, Stdio};
+
+use landfall_kit::process::{Cluster, Node, eventually, pair};
+
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, goes_on, guests, paired, quick, runs, workload};
+
+fn terminal(node: &Node, line: &str) -> Child {
+    let mut script = Command::new("script");
+    script.args(["-qec", &format!("stty cols 80 -echo; exec '{LANDFALL}' {line}"), "/dev/null"]);
+    script.env("LANDFALL_SOCKET", node.socket()).env("TZ", "Asia/Tokyo").env("SHELL", "/bin/sh");
+    script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
+}
+
+/// What a command shows if `keys` are typed once it has shown `cue`. Every line must fit, unless it is one word or command.
+fn typed(node: &Node, line: &str, cue: &str, keys: &str) -> String {
+    let (mut child, mut shown) = (terminal(node, line), Vec::new());
+    let (mut input, mut output, mut byte) = (child.stdin.take().unwrap(), child.stdout.take().unwrap(), [0]);
+    while !shown.ends_with(cue.as_bytes()) && output.read_exact(&mut byte).is_ok() {
+        shown.extend(byte);
+    }
+    input.write_all(keys.as_bytes()).ok();
+    shown.push(b'\n');
+    output.read_to_end(&mut shown).unwrap();
+    child.wait().unwrap();
+    let shown = String::from_utf8(shown).unwrap().replace("\r\x1b[K", "\n").replace('\r', "").trim().to_owned();
+    println!("$ landfall {line}\n{shown}");
+    let fits = |row: &str| row.chars().count() <= 80 || !row.contains(' ') || row.starts_with('`');
+    assert!(line.contains("--wide") || shown.lines().all(fits));
+    shown
+}
+
+fn shows(node: &Node, line: &str) -> String {
+    typed(node, line, "", "")
+}
+
+#[test]
+fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
+    let vm = workload("");
+    let (r, p, _) = paired(&["r1"], &vm);
+    let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
+    let waited = typed(p1, &format!("vm enable {WORK} --to {R_CAP} --limit 2 --wait"), " left", "\x03");
+    assert!(waited.contains("first copy: ") && waited.contains("the agent goes on"));
+    assert!(shows(p1, "vm list").contains("/s, about"));
+    p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
+    goes_on(r1);
+
+    for line in
+        ["node list", "peer list", "cluster status", "storage list", "settings history", "cluster upgrade --check"]
+    {
+        assert!(!shows(r1, line).contains("error"));
+    }
+    assert!(shows(r1, "status").lines().count() <= 10);
+    assert!(shows(r1, &format!("point list {WORK}")).contains(" JST"));
+    assert!(!shows(r1, "vm list").contains(&uuid) && shows(r1, "vm list --wide").contains(&uuid));
+    assert!(r1.call(["vm", "list"]).stdout.contains(&uuid), "a pipe gets every column");
+    assert!(shows(r1, "vm show virtualmachine_worklaod").contains(&format!("did you mean '{WORK}' ({})", &uuid[..8])));
+    assert_eq!(r1.cli(["vm", "show", &uuid[..8]])["name"], WORK);
+    assert_eq!(r1.try_cli(["vm", "show", &uuid[..7]]).unwrap_err().exit, 4);
+}
+
+#[test]
+fn at_night_every_message_names_the_command_and_its_site() {
+    let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).node("r1").start();
+    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).node("p2").start();
+    pair(&p, &r);
+    let (r1, p1, p2) = (r.first(), p.first(), p.node("p2"));
+    r1.cli(["settings", "set", "replication_enabled=true"]);
+    workload("").create_in(&p1.vm_path()).unwrap();
+    runs(p1);
+    enable(&p, &["--timeout", "55s"]);
+    assert_eq!((&p2.cli(["vm", "stop", WORK])[0]["node"], guests(p1)), (&"p1".into(), 0));
+    assert_eq!((&p2.cli(["vm", "start", WORK])[0]["vm_state"], guests(p1)), (&"running".into(), 1));
+
+    let command = format!("failover unplanned {WORK} --wait");
+    let all_name_it = |node: &Node, wrong: &[&str]| {
+        for line in ["vm list", "vm show VM", "doctor", "status"].iter().chain(wrong) {
+            eventually(LONG, line, || {
+                let shown = shows(node, &line.replace("VM", WORK));
+                shown.contains(&format!("`landfall {command}`")) && shown.contains(&format!("({R_CAP})"))
+            });
+        }
+    };
+    p1.lose();
+    all_name_it(p2, &["failover unplanned VM", "failover planned VM --dry-run", "failover planned VM --yes"]);
+    p2.lose();
+    eventually(LONG, "the silence", || r1.cli(["vm", "show", WORK])["health"] == "critical");
+    all_name_it(r1, &["failover planned VM", "vm start VM"]);
+    assert!(typed(r1, &command, "): ", "yes\n").contains("not 'yes'") && guests(r1) == 0);
+    assert!(typed(r1, &command, "): ", &format!("{WORK}\n")).contains("has written after") && guests(r1) == 1);
+}
