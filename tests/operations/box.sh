@@ -28,6 +28,8 @@ become_systemd() {
   mount -t sysfs -o ro sysfs sys
   mount -t cgroup2 cgroup2 sys/fs/cgroup
   for folder in run dev; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+  cat proc/sys/kernel/random/uuid >run/boot_id
+  mount --bind run/boot_id proc/sys/kernel/random/boot_id
   mkdir -p dev/{pts,shm,net} .old
   cp -a --parents /dev/{null,zero,full,random,urandom,tty} .
   mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts

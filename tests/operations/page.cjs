@@ -2,7 +2,7 @@
 // and home again, and leaves pictures of them in a folder.
 
 const assert = require("node:assert/strict");
-const { spawn } = require("node:child_process");
+const { execFileSync, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const http = require("node:http");
 const { createInterface } = require("node:readline");
@@ -33,7 +33,7 @@ async function inspect(page, name) {
     await page.setViewportSize({ width, height: 800 });
     await page.emulateMedia({ colorScheme });
     await page.locator(colorScheme === "dark" ? "html.dark" : "html:not(.dark)").waitFor();
-    await page.screenshot({ path: `${pictures}/${name}-${width}.png`, fullPage: true });
+    await page.screenshot({ path: `${pictures}/${name}-${width}.png`, fullPage: name !== "failover" });
     assert(await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), `${name} is too wide`);
     const { violations } = await page.evaluate(`${axe.source}; axe.run()`);
     assert.deepEqual(violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html}`), []);
@@ -113,6 +113,11 @@ async function main() {
     }
     await aQuietDay(...pages);
     await theNight(...pages, () => demo.stdin.write("\n"));
+    execFileSync("pkill", ["-KILL", "--parent", String(demo.pid), "--full", "/r2/node.toml"]);
+    await pages[1].reload();
+    await pages[1].locator("#sites li", { hasText: /r2.*down/ }).waitFor();
+    await pages[1].locator("#now .card.critical", { hasText: "does not answer the other nodes" }).waitFor();
+    await inspect(pages[1], "node-lost");
   } catch (fault) {
     faults.push(fault);
     for (const page of pages) console.log(await page.innerText("body"));

@@ -60,12 +60,15 @@ export function span(seconds) {
 /** @param {number} bytes */
 export const size = bytes => (bytes < 2 ** 30 ? `${(bytes / 2 ** 20).toFixed(1)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
 
+/** A line must not end within `--wait`. @param {string} word */
+const unbroken = word => (word === " " ? word : make("span", {}, word));
+
 /** A sentence of the agent's, with local times and its `commands` marked. @param {string} text */
 export const sentence = text =>
   text
     .replace(/\d{4}-\d\d-\d\dT[\d:.]{12}Z/g, time)
     .split("`")
-    .map((piece, place) => (place % 2 ? make("code", {}, piece) : piece));
+    .map((piece, place) => (place % 2 ? make("code", {}, ...piece.split(/( )/).map(unbroken)) : piece));
 
 /** @param {any} refusal @param {Child[]} more */
 export const refused = ({ message, remedy }, ...more) =>

@@ -70,8 +70,11 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
   draw("sites", site(`${cluster.cluster} (this site)`, cluster.cap, own, !cluster.quorate && sign("critical", "no quorum")), ...others);
 }
 
-/** Within two intervals all count alike, so that healthy rows keep their places. @param {any} vm */
-const exposure = vm => (APART[vm.state] ? 0 : Math.max(vm.recoverable_rpo_seconds ?? Number.MAX_VALUE, 2 * vm.interval_seconds));
+/** A healthy VM counts by its interval, so that its row keeps its place. @param {any} vm */
+function exposure(vm) {
+  if (vm.health === "normal") return vm.interval_seconds;
+  return APART[vm.state] ? 0 : vm.recoverable_rpo_seconds ?? Number.MAX_VALUE;
+}
 /** @param {any} vm */
 const gravity = vm => ["normal", "warning", "critical"].indexOf(vm.health);
 
