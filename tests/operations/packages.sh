@@ -30,7 +30,7 @@ for name in p1 r1; do
   printf '[testing]\ninterval_ms = 2000\n' >>"$work/$name/etc/landfall/landfall.toml"
   at $name systemctl enable --now landfall
   at $name landfall cluster init --name "Site-$name" --cap "$name-cap.example.com" >/dev/null
-  at $name landfall settings set replication_enabled=true
+  at $name landfall settings set replication_enabled=true >/dev/null
 done
 at p1 landfall peer accept --wait "$(at r1 landfall peer invite -o json | field code)"
 at r1 landfall authorization add p1-cap.example.com --storage default
@@ -91,7 +91,7 @@ goes_on r1
 
 step "the night, as docs/failover.md has it"
 printf '#!/bin/sh\ncat >>/opt/notices\n' | install /dev/stdin "$work/r1/etc/landfall/notify"
-at r1 landfall settings set notify_after=2s
+at r1 landfall settings set notify_after=2s >/dev/null
 cut_power p1
 eventually says 'landfall failover unplanned web --wait' cat "$work/r1/opt/notices"
 says 'no node of p1-cap' at r1 journalctl --unit landfall --priority warning
@@ -104,7 +104,7 @@ at r1 sh -c 'rpm -e landfall && ! pgrep -x landfall && rpm -i --nodeps /opt/2/*.
 step "the way home"
 eventually at r1 landfall failover complete web
 boot p1 1
-eventually says branched at p1 landfall failover status web
+eventually says branch at p1 landfall status
 at r1 landfall failover resolve web --keep here --yes --wait
 at r1 landfall failover reverse web --wait
 at r1 landfall failover planned web --yes --wait

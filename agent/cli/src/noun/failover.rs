@@ -10,7 +10,7 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Facts, ToText, or_dash, printable, word};
 use landfall_api::client::route;
-use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 
 #[derive(Debug, Subcommand)]
@@ -309,12 +309,20 @@ impl ToText for FailoverStatus {
             .fact("name", &self.name)
             .fact("kind", self.kind.map_or_else(|| "-".to_owned(), |kind| word(&kind)))
             .fact("step", &self.step)
-            .fact("right to run here", if self.right_to_run { "yes" } else { "no" })
+            // An unplanned failover never has it, which would only alarm whoever has just made one.
+            .each(
+                "right to run here",
+                (style.width.is_none() || self.kind != Some(FailoverWord::Unplanned)).then_some(if self.right_to_run {
+                    "yes"
+                } else {
+                    "no"
+                }),
+            )
             .fact("point", or_dash(self.point))
             .fact("point verified", self.point_verified_at.map_or_else(|| UNVERIFIED.to_owned(), |at| at.to_string()))
             .fact("started", or_dash(self.started_at))
             .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
-            .fact("lost changes", self.loss_bytes.map_or_else(|| "-".to_owned(), bytes))
+            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
             .fact("node", or_dash(self.node.as_ref()))
             .fact("runs as", or_dash(self.run_vm))
             .fact("parent", or_dash(self.parent.as_ref()))
@@ -337,7 +345,7 @@ impl ToText for FailoverPlan {
             .fact("verified", self.verified_at.map_or_else(|| UNVERIFIED.to_owned(), |at| at.to_string()))
             .fact("node", or_dash(self.node.as_ref()))
             .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
-            .fact("lost changes", self.loss_bytes.map_or_else(|| "-".to_owned(), bytes))
+            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
             .fact("command", self.command.join(" "));
         for (number, step) in self.steps.iter().enumerate() {
             text = text.fact(&format!("step {}", number + 1), step);
@@ -349,5 +357,13 @@ impl ToText for FailoverPlan {
             text = text.fact("blocked", &blocker.message).each("remedy", &blocker.remedy);
         }
         text.text(style)
+    }
+}
+
+/// Only what was received and is not used can be counted; what the VM wrote after that is not known here.
+fn lost_changes(seconds: Option<u64>, counted: Option<u64>) -> String {
+    match counted {
+        Some(0) if seconds > Some(0) => "unknown".to_owned(),
+        counted => or_dash(counted.map(bytes)),
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::failover::test_vm;
 use crate::failover::there::{There, ask_there};
+use crate::membership::peers::first_answer;
 use crate::node::parts::Parts;
 use crate::operations::failover_status::{lists, status_of};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
@@ -42,6 +44,11 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
             FailoverStep::Decide { .. } => status.step != "unknown" || state.primaries.contains(&vm),
             FailoverStep::Resolve { keep: Side::Here, .. } => !state.rivals.contains(&vm),
             FailoverStep::Resolve { .. } => status.step == "yielded" || !state.rivals.contains(&vm),
+            // This cluster's branch was kept: a reversal is refused until the other one is off.
+            FailoverStep::Start { .. } => {
+                missing = Some("the VM still runs at the other site".to_owned());
+                !runs_at_primary(control, &state, vm).await
+            }
             _ => true,
         };
         if done {
@@ -61,6 +68,13 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+async fn runs_at_primary(control: &Parts, state: &State, vm: VmId) -> bool {
+    let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
+        return false;
+    };
+    matches!(first_answer(&control.node, peer, &ControlRequest::Runs(vm)).await, Ok(ControlAnswer::Runs(Some(true))))
 }
 
 /// What a planned failover still lacks: that the VM runs at the other cluster. Refused where it runs here again.
