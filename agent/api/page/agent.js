@@ -35,7 +35,14 @@ function refusal(body, cause) {
  */
 async function exchange(method, path, body, take) {
   const headers = { "Content-Type": "application/json" };
-  if (channel) return channel.request({ method, path, body, headers }).stream((/** @type {string} */ piece) => void take(piece));
+  if (channel) {
+    const request = channel.request({ method, path, body, headers }).stream((/** @type {string} */ piece) => void take(piece));
+    // Cockpit does not stream the body of a failure: it is a second argument, which `await` would drop.
+    return new Promise((done, failed) => request.then(done, (/** @type {unknown} */ cause, text = "") => {
+      take(text);
+      failed(cause);
+    }));
+  }
   const response = await fetch(path, { method, body: body || null, headers: { ...headers, Authorization: `Bearer ${token()}` } });
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let piece; (piece = await reader?.read())?.value; ) take(piece.value);
