@@ -39,6 +39,8 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     let failure = takes_over(&[]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
     r1.cli(["vm", "pause", WORK]);
+    // A change set that had begun still becomes a point.
+    eventually(LONG, "the sender to meet the pause", || p1.cli(["vm", "show", WORK])["state"] == "suspended");
     let kept = points(r1).unwrap();
     takes_over(&["--recovery-points", "4"]).unwrap();
     assert_eq!((points(r1).unwrap(), &r1.cli(["vm", "show", WORK])["connection_point"]), (kept, &Q_CAP.into()));
