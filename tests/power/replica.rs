@@ -151,13 +151,20 @@ fn every_listed_point_survives_the_cuts() {
 
 #[test]
 fn every_listed_point_survives_the_cuts_under_ext4() {
-    let mut holder = Holder::new();
-    let cuts = PowerCuts { on: Medium::Ext4, cuts: crate::cuts_under_ext4(), ..under_cuts(SEED, Unsynced::Nothing) };
-    let run = cuts.run("every_listed_point_survives_the_cuts_under_ext4", &mut holder);
-    let Some(survived) = run.unwrap() else { return };
-    println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
-    assert!(survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0, "{survived:?}");
-    assert!(holder.committed > crate::cuts_under_ext4() && holder.compared > crate::cuts_under_ext4());
+    // The kernel decides what is unsynced at a cut, and one round may tear no page. Every round must hold.
+    for seed in SEED..SEED + ROUNDS_MAX {
+        let mut holder = Holder::new();
+        let cuts =
+            PowerCuts { on: Medium::Ext4, cuts: crate::cuts_under_ext4(), ..under_cuts(seed, Unsynced::Nothing) };
+        let run = cuts.run("every_listed_point_survives_the_cuts_under_ext4", &mut holder);
+        let Some(survived) = run.unwrap() else { return };
+        println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
+        assert!(holder.committed > crate::cuts_under_ext4() && holder.compared > crate::cuts_under_ext4());
+        if survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0 {
+            return;
+        }
+    }
+    panic!("no round of cuts has both dropped and torn a page");
 }
 
 /// Rounds of cuts until a sync that is left out must have been found.

@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn an_image_that_its_guest_has_disguised_is_noticed_by_what_is_committed() {
         // A format of a later version is not known here, and a disk that was removed has none.
-        let primary = primary(&["vda", "vdb"], &[("vda", "raw"), ("vdb", "vmdk"), ("vdc", "raw")]);
+        let primary = primary(&["vda", "vdb"], &[("vda", "raw"), ("vdb", "qcow9"), ("vdc", "raw")]);
         let known = committed(&primary);
         assert_eq!(
             known.iter().map(|image| (image.format, image.bytes)).collect::<Vec<_>>(),

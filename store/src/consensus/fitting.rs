@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn what_an_old_member_cannot_read_is_not_committed_but_by_raising_the_level() {
-        let (old, new) = (Level::FIRST, Level::OWN);
+        let (old, new) = (Level::FIRST, Level(2));
         let list = |level| {
             let (cap, members) = ("r.example.test".parse().unwrap(), Vec::new());
             let list = MemberList {
