@@ -63,6 +63,17 @@ pub fn leaves_name(target: &DiskTarget, sequence: u64) -> String {
     format!("{target}-{sequence:020}.leaves")
 }
 
+/// The name of leaf hashes that no point needs, over which the next ones of the disk are written.
+pub(super) fn spare_name(target: &DiskTarget) -> String {
+    format!("{target}.spare.leaves")
+}
+
+/// The disk whose leaf hashes have this name.
+pub(super) fn disk_of_leaves(name: &str) -> Option<DiskTarget> {
+    let (target, sequence) = name.strip_suffix(".leaves")?.rsplit_once('-')?;
+    sequence.parse::<u64>().ok().and(target.parse().ok())
+}
+
 /// The name of a disk's index.
 pub fn index_name(target: &DiskTarget) -> String {
     format!("{target}.index")

@@ -8,6 +8,7 @@
 //!   vda-00000000000000000007.qcow2  the content of vda at point 7: the oldest listed one is a base with all its tables
 //!                                   preallocated, each later one an overlay, written once and never opened for writing
 //!   vda-00000000000000000007.leaves its 64 KiB leaf hashes
+//!   vda.spare.leaves                those of a point that has gone: the next point's are written over them
 //!   vda.index                       the block hashes of the newest content
 //!   vda.filling.qcow2               first content under construction: no point yet
 //!   proofs                          when each point was last read back, what was damaged, how the files looked last
@@ -73,6 +74,8 @@ mod kill_test;
 mod matrix_test;
 #[cfg(test)]
 mod moved_test;
+#[cfg(test)]
+mod rehash_test;
 #[cfg(test)]
 mod run_test;
 #[cfg(test)]

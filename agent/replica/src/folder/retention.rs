@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 use landfall_proto::Refusal;
 
 use super::chain;
-use super::layout::{LOCK, MANIFEST, filling_name, index_name, is_ours, leaves_name};
+use super::layout::{LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name};
 use super::store::{ReplicaStore, list};
 use crate::image::durable;
+use crate::image::leaves::hashed_pages;
 
 impl ReplicaStore {
     /// De-lists what is too many, completes merges that were begun, and removes files that nothing refers to.
@@ -97,9 +98,13 @@ impl ReplicaStore {
         for set in staged.into_iter().chain(&self.applying) {
             wanted.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
-        for name in list(self.layout())? {
-            if is_ours(&name) && !wanted.contains(&name) {
-                durable::remove(&self.layout().path(&name))?;
+        let large = self.manifest.newest().into_iter().flat_map(|point| &point.disks);
+        wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_name(&disk.target)));
+        let layout = self.layout();
+        for name in list(layout)?.iter().filter(|name| is_ours(name) && !wanted.contains(*name)) {
+            match disk_of_leaves(name).map(|disk| spare_name(&disk)).filter(|spare| wanted.contains(spare)) {
+                Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
+                None => durable::remove(&layout.path(name))?,
             }
         }
         Ok(())

@@ -25,7 +25,7 @@ use landfall_proto::refusal::Class;
 use super::durable::{self, fault};
 use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
-use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 
 const MAGIC: [u8; 8] = *b"LFREDO01";
 const END: u64 = u64::MAX;
@@ -164,9 +164,7 @@ impl<'a> IndexUpdate<'a> {
             hashes.iter().for_each(|hash| self.merger.push(*hash));
             return Ok(());
         }
-        let mut merger = Merger::default();
-        hashes.iter().for_each(|hash| merger.push(*hash));
-        let hash = merger.finish(false).unwrap_or_default();
+        let hash = tree::merged(hashes);
         self.merger.push_subtree(hash, REGION_BLOCKS);
         self.overwrite(regions::place(number), &Region::of(hash, holes).bytes())
     }

@@ -109,14 +109,7 @@ impl IndexWriter {
         // What ends in a hole is as long as if it did not.
         file.set_len(hashes_at(version, self.disk_bytes) + wanted * HASH_BYTES)
             .map_err(|error| fault("write", &temporary, &error))?;
-        durable::sync(&file, &temporary)?;
-        let head = header(version, self.node_bytes, self.disk_bytes, Some(root));
-        durable::step("write root")
-            .and_then(|()| file.write_all_at(&head, 0))
-            .map_err(|error| fault("write", &temporary, &error))?;
-        durable::sync(&file, &temporary)?;
-        durable::rename(&temporary, &self.path)?;
-        durable::sync_folder(durable::folder_of(&self.path))?;
+        publish(&file, &self.path, &header(version, self.node_bytes, self.disk_bytes, Some(root)))?;
         Ok(root)
     }
 
@@ -125,4 +118,16 @@ impl IndexWriter {
         let message = format!("an index of a disk of {} bytes was begun for one of {found}", self.disk_bytes);
         Refusal::new(Class::Failed, "image_size", message)
     }
+}
+
+/// Syncs the hashes in the temporary `file` of `path`, then writes `header`, then gives the file its name.
+pub(super) fn publish(file: &File, path: &Path, header: &[u8]) -> Result<(), Refusal> {
+    let temporary = durable::temporary(path);
+    durable::sync(file, &temporary)?;
+    durable::step("write root")
+        .and_then(|()| file.write_all_at(header, 0))
+        .map_err(|error| fault("write", &temporary, &error))?;
+    durable::sync(file, &temporary)?;
+    durable::rename(&temporary, path)?;
+    durable::sync_folder(durable::folder_of(path))
 }

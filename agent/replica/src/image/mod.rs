@@ -23,6 +23,7 @@ mod index_parts;
 mod index_update;
 mod index_writer;
 mod layers;
+pub(crate) mod leaves;
 pub mod nbd;
 mod nbd_handshake;
 mod nbd_reply;

@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 
 use super::regions::REGION_BYTES;
 use super::source::Readable;
-use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 
 /// What one read takes: large enough for a disk's own read-ahead, small enough to be hashed out of a processor's cache.
 const READ_BYTES: usize = 512 << 10;
@@ -62,14 +62,13 @@ impl<'a> Piece<'a> {
         if self.length != LEAF_BYTES || disk_bytes == LEAF_BYTES || old.len() as u64 != LEAF_BYTES / BLOCK_BYTES {
             return None;
         }
-        let mut merger = Merger::default();
-        old.iter().for_each(|hash| merger.push(*hash));
+        let before = tree::merged(old);
         let hash = match self.data {
             Some(data) => tree::data_hash(disk_bytes, self.offset, data),
-            None if was_hole => return merger.finish(false),
+            None if was_hole => return Some(before),
             None => tree::zero_hash(disk_bytes, self.offset, self.length),
         };
-        merger.finish(false).filter(|before| *before == hash)
+        (before == hash).then_some(hash)
     }
 
     /// Its blocks: number, bytes (`None` in a hole) and length.

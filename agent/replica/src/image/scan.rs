@@ -254,9 +254,7 @@ fn region_hash(index: &HashIndex, offset: u64) -> Result<Option<Hash>, Refusal> 
         return Ok(region.hole_hash());
     }
     // It became one in parts: from now on it has a hash of its own.
-    let mut merger = Merger::default();
-    index.read(offset / BLOCK_BYTES, REGION_BLOCKS)?.into_iter().for_each(|hash| merger.push(hash));
-    Ok(merger.finish(false))
+    Ok(Some(tree::merged(&index.read(offset / BLOCK_BYTES, REGION_BLOCKS)?)))
 }
 
 /// The hash of a region of zeroes.

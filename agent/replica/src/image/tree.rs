@@ -56,6 +56,13 @@ pub fn zero_hash(disk_bytes: u64, offset: u64, length: u64) -> Hash {
     data_hash(disk_bytes, offset, &ZEROES[..length.min(LEAF_BYTES) as usize])
 }
 
+/// The hash of the node above `hashes`, which is not the whole disk.
+pub(crate) fn merged(hashes: &[Hash]) -> Hash {
+    let mut merger = Merger::default();
+    hashes.iter().for_each(|hash| merger.push(*hash));
+    merger.finish(false).unwrap_or_default()
+}
+
 /// Merges the hashes of neighbouring nodes of one size, in order, into the hash of the node above them.
 ///
 /// It holds one hash for each bit of the count: at most 64, whatever the disk.

@@ -1,0 +1,150 @@
+//! Writes the leaf hashes of a point at the cost of what has changed: over those of an earlier point that nobody needs.
+//!
+//! The file is an [`index`](super::index) of leaves. Behind them stands the hash of each whole page of 128 leaves, which
+//! tells the pages that two files have in common. Readers do not need it, and files of earlier versions lack it.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::Root;
+
+use super::durable::{self, fault};
+use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, PLAIN, TABLE_AT, header};
+use super::index_writer::publish;
+use super::tree::{self, Hash, LEAF_BYTES, Merger};
+
+/// The leaves whose hashes fill one page of the file: 8 MiB of disk.
+pub const PAGE_LEAVES: u64 = 128;
+
+/// How many pages of a disk have a hash: the whole ones, unless one is the whole disk, whose hash is the root.
+pub const fn hashed_pages(disk_bytes: u64) -> u64 {
+    if disk_bytes > PAGE_LEAVES * LEAF_BYTES { disk_bytes / (PAGE_LEAVES * LEAF_BYTES) } else { 0 }
+}
+
+/// Where the hash of a page is in the file.
+const fn place_of_page_hash(disk_bytes: u64, page: u64) -> u64 {
+    TABLE_AT + (tree::node_count(disk_bytes, LEAF_BYTES) + page) * HASH_BYTES
+}
+
+/// The hashes of a file's pages, one after the other.
+pub struct PageHashes(BufReader<File>);
+
+impl PageHashes {
+    /// Those of `leaves`, if it has any.
+    pub fn of(leaves: &HashIndex) -> Option<Self> {
+        let (mut file, bytes) = (File::open(leaves.path()).ok()?, leaves.disk_bytes());
+        file.seek(SeekFrom::Start(place_of_page_hash(bytes, 0))).ok()?;
+        let is_whole = file.metadata().ok()?.len() == place_of_page_hash(bytes, hashed_pages(bytes));
+        (is_whole && hashed_pages(bytes) > 0).then(|| Self(BufReader::with_capacity(BUFFER_BYTES, file)))
+    }
+}
+
+impl Iterator for PageHashes {
+    type Item = Hash;
+
+    /// A hash that cannot be read only costs time: its page is computed again.
+    fn next(&mut self) -> Option<Hash> {
+        let mut hash = Hash::default();
+        self.0.read_exact(&mut hash).ok().map(|()| hash)
+    }
+}
+
+/// Writes leaf hashes page by page; the file has its name only once it is finished.
+pub struct LeafWriter {
+    file: File,
+    path: PathBuf,
+    disk_bytes: u64,
+    merger: Merger,
+    /// The hashes of the pages that the file had before, and that of the page which comes next.
+    before: Option<PageHashes>,
+    next_before: Option<Hash>,
+    leaves: Pending,
+    pages: Pending,
+}
+
+impl LeafWriter {
+    /// Begins the file at `path`. It is made of the file `spare`, if that has leaf hashes of a disk of this size.
+    pub fn create(path: &Path, disk_bytes: u64, spare: &Path) -> Result<Self, Refusal> {
+        let temporary = durable::temporary(path);
+        // A copy of the replica may have a link to it.
+        let is_alone = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
+        let fits = |old: &HashIndex| is_alone && old.node_bytes() == LEAF_BYTES && old.disk_bytes() == disk_bytes;
+        let mut before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(PageHashes::of);
+        let file = if before.is_some() {
+            // Durably, or a power cut could leave a spare whose pages are not what their hashes say.
+            durable::rename(spare, &temporary)?;
+            durable::sync_folder(durable::folder_of(path))?;
+            durable::set_read_only(&temporary, false)?;
+            File::options().write(true).open(&temporary).map_err(|error| fault("open", &temporary, &error))?
+        } else {
+            durable::create(&temporary)?
+        };
+        let next_before = before.as_mut().and_then(Iterator::next);
+        let (merger, leaves, pages) = Default::default();
+        Ok(Self { file, path: path.to_owned(), disk_bytes, merger, before, next_before, leaves, pages })
+    }
+
+    /// Passes over the next page if the file already has one with this hash there; whether it did.
+    pub fn skip_if_same(&mut self, hash: Hash) -> bool {
+        let is_same = self.next_before == Some(hash);
+        if is_same {
+            self.end_page(hash);
+        }
+        is_same
+    }
+
+    /// Writes the next page, which is short only at the disk's end.
+    pub fn write(&mut self, leaves: &[Hash]) -> Result<(), Refusal> {
+        let first = self.merger.pushed();
+        let mut written = self.leaves.write(&self.file, TABLE_AT + first * HASH_BYTES, leaves.as_flattened());
+        if first / PAGE_LEAVES < hashed_pages(self.disk_bytes) {
+            let (at, hash) = (place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES), tree::merged(leaves));
+            written = written.and_then(|()| self.pages.write(&self.file, at, &hash));
+            self.end_page(hash);
+        } else {
+            leaves.iter().for_each(|hash| self.merger.push(*hash));
+        }
+        written.map_err(|error| fault("write", &durable::temporary(&self.path), &error))
+    }
+
+    fn end_page(&mut self, hash: Hash) {
+        self.merger.push_subtree(hash, PAGE_LEAVES);
+        self.next_before = self.before.as_mut().and_then(Iterator::next);
+    }
+
+    /// Completes the file, durably. Returns the disk's root.
+    pub fn finish(mut self) -> Result<Root, Refusal> {
+        durable::step("write hashes")
+            .and_then(|()| self.leaves.flush(&self.file))
+            .and_then(|()| self.pages.flush(&self.file))
+            .map_err(|error| fault("write", &durable::temporary(&self.path), &error))?;
+        let root = Root(self.merger.finish(true).unwrap_or_default());
+        publish(&self.file, &self.path, &header(PLAIN, LEAF_BYTES, self.disk_bytes, Some(root)))?;
+        Ok(root)
+    }
+}
+
+/// Joins writes that follow one another.
+#[derive(Default)]
+struct Pending {
+    at: u64,
+    bytes: Vec<u8>,
+}
+
+impl Pending {
+    fn write(&mut self, file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
+        if at != self.at + self.bytes.len() as u64 || self.bytes.len() >= BUFFER_BYTES {
+            self.flush(file)?;
+            self.at = at;
+        }
+        self.bytes.extend(bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self, file: &File) -> io::Result<()> {
+        file.write_all_at(&self.bytes, self.at).map(|()| self.bytes.clear())
+    }
+}
