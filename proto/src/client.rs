@@ -237,7 +237,7 @@ impl BrokerClient {
         // When the next agent is asked; `None` is immediately, for which no timer is fine enough.
         let (mut round, mut next_at) = (self.round(), None);
         loop {
-            let (agent, step) = tokio::select! {
+            let (agent, step, was_cut_short) = tokio::select! {
                 biased;
                 Some(answered) = asked.next() => answered,
                 () = until(next_at.map(|at: Instant| at.min(end))) => {
@@ -251,7 +251,10 @@ impl BrokerClient {
                             // A silent agent takes at most half of what is left: it may be asked again in any case.
                             let share = (left / 2).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME).min(left);
                             let (request, take) = (make(self.position()), &take);
-                            asked.push(async move { (agent, self.attempt(agent, &request, share, take).await) });
+                            asked.push(async move {
+                                let step = self.attempt(agent, &request, share, take).await;
+                                (agent, step, share < ATTEMPT_TIME && now.elapsed() >= share)
+                            });
                             next_at = Some(now + HEDGE_AFTER);
                         }
                         // It has not answered yet: it is not asked twice at a time.
@@ -280,7 +283,8 @@ impl BrokerClient {
                 Step::Refer(_) => {}
                 Step::Failed(refusal) => {
                     lock(&self.state).record_failure(agent);
-                    last = Some(refusal);
+                    // The last attempts have little time: that they run out of it must not hide a reason.
+                    last = last.filter(|_| was_cut_short).or(Some(refusal));
                 }
             }
         }

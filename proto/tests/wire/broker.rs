@@ -202,6 +202,15 @@ async fn a_lasting_refusal_ends_the_call_and_a_passing_one_is_told_at_the_deadli
 }
 
 #[tokio::test]
+async fn a_last_attempt_that_runs_out_of_time_does_not_hide_the_reason() {
+    let scene = scene(188, 1);
+    let passing = Refusal::new(Class::Unreachable, "no_quorum", "no quorum just now");
+    play(&scene.agents[0], 0, &scene.received, vec![Act::Answer(BrokerAnswer::Refused(passing)), Act::Hang]);
+    let refusal = soon(scene.client.remove(vm(), Duration::from_secs(3))).await.unwrap_err();
+    assert!(refusal.message.contains("no quorum just now"), "{refusal}");
+}
+
+#[tokio::test]
 async fn an_older_epoch_or_position_is_not_taken() {
     let scene = scene(90, 2);
     let old = Act::Answer(BrokerAnswer::Located(location(5, 20)));
