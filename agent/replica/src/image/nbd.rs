@@ -232,6 +232,10 @@ impl Nbd {
         let Some(allocation) = self.agreed.allocation else { return Ok(Run { hole: false, length: max }) };
         let mut seen = lock(&self.seen);
         let known = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
+        // Scattered changes are read sooner than the server has searched the gigabytes behind them for holes.
+        if !known && max <= READ_BYTES as u64 {
+            return Ok(Run { hole: false, length: max });
+        }
         if !known {
             let mut runs: Vec<(u64, bool)> = Vec::new();
             let mut at = offset;
