@@ -121,7 +121,7 @@ impl Failover {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
+        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
     }
 
     /// The VM as its service reports it once it is off.

@@ -43,7 +43,8 @@ pub trait VmService: Send + Sync + 'static {
     async fn start(&self, vm: VmId) -> Result<(), Refusal>;
 
     /// Keeps a VM from being started here, whoever asks and wherever its files come from, or gives it free again. It is
-    /// durable, and taken for VMs that are not here, too. One that runs is not stopped by it.
+    /// durable, and taken for VMs that are not here, too. One that runs is not stopped by it. One that is stopped while it
+    /// is locked starts again when it is given free.
     ///
     /// What hands the right to run a VM to another cluster stands on this: a service without it takes part in no
     /// planned failover.
@@ -89,7 +90,7 @@ pub trait VmService: Send + Sync + 'static {
     /// Stops a VM.
     async fn stop(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Stops a VM for an operator: its guest is asked to shut down, and gets the time for it.
+    /// Stops a VM whose data is still wanted: its guest is asked to shut down, and gets the time for it.
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         self.stop(vm).await
     }

@@ -20,7 +20,8 @@ use crate::service::{
 const LOOK_WAIT: Duration = Duration::from_secs(2);
 /// How long a durable write may take.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
-/// How long a VM may take to start: the service's own limits, with room.
+/// How long a change of a VM may take. A call that is given up begins anew, so on a busy host a shorter time could keep a
+/// failover from ever ending.
 const RUN_WAIT: Duration = Duration::from_secs(30);
 /// How long a freeze may take: it first syncs what the VM has written.
 const FREEZE_WAIT: Duration = Duration::from_secs(60);
@@ -69,11 +70,11 @@ impl VmService for Remote {
     }
 
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, wire::VMS, Some(registration), WRITE_WAIT).await
+        self.socket.call(Method::PUT, wire::VMS, Some(registration), RUN_WAIT).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NOTHING, WRITE_WAIT).await
+        self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NOTHING, RUN_WAIT).await
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
@@ -107,15 +108,15 @@ impl VmService for Remote {
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let method = if locked { Method::PUT } else { Method::DELETE };
-        self.socket.call(method, &vm_route(wire::LOCK, vm), NOTHING, WRITE_WAIT).await
+        self.socket.call(method, &vm_route(wire::LOCK, vm), NOTHING, RUN_WAIT).await
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::ADOPT, vm), NOTHING, WRITE_WAIT).await
+        self.socket.call(Method::POST, &vm_route(wire::ADOPT, vm), NOTHING, RUN_WAIT).await
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), WRITE_WAIT).await
+        self.socket.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), RUN_WAIT).await
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {

@@ -304,7 +304,7 @@ impl VmService for Directory {
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         let (inner, vm) = (self.inner.clone(), self.find(vm)?);
-        blocking(move || vm.stop(&inner)).await
+        blocking(move || vm.stop(&inner, false)).await
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
@@ -312,7 +312,7 @@ impl VmService for Directory {
         blocking(move || {
             let session = locked(&vm.core).group.as_ref().map(|group| group.session);
             session.inspect(|session| shutdown::ask(*session, &*inner.options.clock));
-            vm.stop(&inner)
+            vm.stop(&inner, session.is_some())
         })
         .await
     }

@@ -234,11 +234,12 @@ impl Vm {
         Ok(())
     }
 
-    /// Stops the VM for good: it is not started again because it is found.
-    pub(super) fn stop(&self, inner: &Inner) -> Result<(), Refusal> {
+    /// Stops the VM for good: it is not started again because it is found. With `was_asked` its guest ran until it was
+    /// asked to shut down.
+    pub(super) fn stop(&self, inner: &Inner, was_asked: bool) -> Result<(), Refusal> {
         inner.home.check()?;
         let mut core = locked(&self.core);
-        let ran = core.group.is_some();
+        let ran = was_asked || core.group.is_some();
         self.end_processes(inner, &mut core)?;
         if core.file.role != VmRole::Replica {
             core.desired = match (inner.ledger.is_locked(core.id), ran, core.desired) {

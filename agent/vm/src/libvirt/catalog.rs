@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use super::domain::Domain;
 use super::host::Host;
 use super::image::{self, DiskImage};
-use super::replicas::launching;
+use super::replicas::{hook, launching};
 use super::virsh::ASK;
 use crate::service::{Image, VmReport, VmRole, VmState};
 use crate::vm_path::locked;
@@ -82,7 +82,8 @@ impl Catalog {
             return Err(failure.into());
         }
         let ids = |list: Option<&String>| -> BTreeSet<VmId> {
-            list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok()).collect()
+            let listed = list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok());
+            listed.filter(|vm| *vm != hook::PROOF).collect()
         };
         let (all, running) = (ids(lists.first()), ids(lists.get(1)));
         let invalid = std::mem::take(&mut *locked(&self.invalid));

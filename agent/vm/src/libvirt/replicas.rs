@@ -13,7 +13,8 @@
 mod domains;
 pub mod failover_devices;
 pub mod failover_xml;
-mod hook;
+mod firmware;
+pub(super) mod hook;
 pub mod host;
 pub mod launching;
 pub mod machine_disk;
@@ -39,7 +40,8 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
 use self::domains::{Domain, Domains};
-use self::failover_xml::{Rewritten, Wanted, rewrite};
+use self::failover_xml::{Rewritten, Wanted, rewrite_with};
+use self::firmware::Firmware;
 use self::hook::Hook;
 use self::host::Host;
 use self::role::{ROLE, Role};
@@ -142,8 +144,12 @@ impl Replicas {
         }
         self.domains.refuse_running(id).await?;
         let name = self.domains.free_name(wanted.vm.name.as_str(), id).await?;
-        let disks = run.images.clone();
-        let (machine, disks) = blocking(move || Ok((machine_disk::read(&image)?, chains(&disks)?))).await?;
+        let (disks, root) = (run.images.clone(), self.root.clone());
+        let (firmware, machine, disks) = blocking(move || {
+            let machine = machine_disk::read(&image)?;
+            Ok((Firmware::of(&root, &machine)?, machine, chains(&disks)?))
+        })
+        .await?;
         let wanted = Wanted {
             name: name.clone(),
             id,
@@ -153,13 +159,13 @@ impl Replicas {
             variables: machine.variables.is_some().then(|| run_files::variables(&images)),
             seed: run.seed.clone(),
         };
-        let Rewritten { xml, notes, obstacles } = rewrite(&machine.xml, &wanted, &self.host().await?)?;
+        let Rewritten { xml, notes, obstacles } = rewrite_with(&machine.xml, &wanted, &self.host().await?, firmware)?;
         if let Some(obstacle) = obstacles.into_iter().next() {
             return Err(obstacle);
         }
         let (root, placed) = (self.root.clone(), xml.clone());
         blocking(move || {
-            if let Some(variables) = &machine.variables {
+            if let Some(variables) = machine.variables.as_ref().filter(|_| firmware != Firmware::Unfit) {
                 run_files::place_variables(&images, variables)?;
             }
             place_tpm(&root, &placed, &machine.tpm)
@@ -268,7 +274,9 @@ impl Replicas {
         let Some(found) = found else { return Ok(()) };
         self.domains.refuse_running(vm).await?;
         let (file, xml) = (self.folder.join("retired").join(format!("{vm}.{id}.xml")), found.xml.clone());
+        let stopped = self.hook.stopped_file(vm);
         blocking(move || {
+            remove(&stopped)?;
             hook::create_folder(folder_of(&file))?;
             hook::write(&file, &xml, 0o600)
         })
@@ -282,7 +290,23 @@ impl Replicas {
             self.prove_lock().await?;
         }
         let hook = self.hook.clone();
-        blocking(move || hook.lock(vm, locked)).await
+        blocking(move || hook.lock(vm, locked)).await?;
+        let stopped = self.hook.stopped_file(vm);
+        if locked || !stopped.exists() {
+            return Ok(());
+        }
+        let is_own = self.domains.find(vm).await?.is_some_and(|found| found.role.is_none());
+        let started = if is_own { self.start(vm).await } else { Ok(()) };
+        blocking(move || remove(&stopped)).await.and(started)
+    }
+
+    /// Has a VM that is about to be shut down start again when its lock goes, as after a failover that is cancelled.
+    pub(super) async fn restart_when_unlocked(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.hook.is_locked(vm) || !self.domains.is_running(vm).await? {
+            return Ok(());
+        }
+        let file = self.hook.stopped_file(vm);
+        blocking(move || hook::write(&file, "", 0o644)).await
     }
 
     /// Installs what [`Replicas::lock`] stands on, and proves that it works; once, as long as nobody changes it.
@@ -318,14 +342,20 @@ impl Replicas {
         if known.is_some_and(|(_, able)| able == root) {
             return Ok(());
         }
-        let host = self.host().await?;
-        let Rewritten { notes, obstacles, .. } = blocking(move || rehearsal::rehearse(vm, &newest, &host)).await?;
+        let (host, host_root) = (self.host().await?, self.root.clone());
+        let Rewritten { notes, obstacles, .. } =
+            blocking(move || rehearsal::rehearse(vm, &newest, &host, &host_root)).await?;
         if let Some(obstacle) = obstacles.into_iter().next() {
             return Err(obstacle);
         }
         let later = |note: Note| Note { message: format!("after a failover to this node: {}", note.message), ..note };
+        // Such a note must go when the operator has given this node the network or the firmware.
+        let awaits_remedy =
+            notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out"));
         self.set_notes(vm, notes.into_iter().map(later).collect()).await?;
-        self.able().insert(vm, (folder, root));
+        if !awaits_remedy {
+            self.able().insert(vm, (folder, root));
+        }
         Ok(())
     }
 

@@ -345,6 +345,7 @@ impl VmService for Libvirt {
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         let (known, id) = (self.inner.catalog.get(vm)?, vm.to_string());
+        self.inner.replicas.restart_when_unlocked(vm).await?;
         if let Err(failure) = self.inner.change(vm, &["shutdown", &id, "--mode", "agent,acpi"]).await {
             // One that ends at that very moment does not answer.
             return timeout(ENDING, self.inner.until_off(vm)).await.map_err(|_| failure.into());

@@ -13,6 +13,7 @@ use landfall_replica::image::ImageFormat;
 use roxmltree::Node;
 use uuid::Uuid;
 
+use super::firmware::Firmware;
 use super::host::Host;
 use super::role::{OURS, Role};
 use crate::instant::Note;
@@ -69,13 +70,18 @@ pub(super) struct Rewriting<'a> {
 
 /// The domain `wanted` on `host`, out of the description `xml` that `virsh dumpxml --inactive --security-info` gave.
 pub fn rewrite(xml: &str, wanted: &Wanted, host: &Host) -> Result<Rewritten, Refusal> {
+    rewrite_with(xml, wanted, host, Firmware::Chosen)
+}
+
+/// As [`rewrite`], with the `firmware` that fits the VM's UEFI variables.
+pub(super) fn rewrite_with(xml: &str, wanted: &Wanted, host: &Host, firmware: Firmware) -> Result<Rewritten, Refusal> {
     let document = read(xml)?;
     let domain = document.root_element();
     let (notes, obstacles) = (Vec::new(), Vec::new());
     let mut work = Rewriting { edits: Edits::new(xml), wanted, host, notes, obstacles };
     work.identity(domain);
     work.machine(domain);
-    work.firmware(domain);
+    work.firmware(domain, firmware);
     work.placement(domain);
     work.arguments(domain);
     if let Some(devices) = child(domain, "devices") {
@@ -181,26 +187,34 @@ impl Rewriting<'_> {
         }
     }
 
-    /// UEFI firmware is chosen by what it can do: its files have other paths on another distribution.
-    fn firmware(&mut self, domain: Node<'_, '_>) {
+    fn firmware(&mut self, domain: Node<'_, '_>, firmware: Firmware) {
         let Some(os) = child(domain, "os") else { return };
         let loader = child(os, "loader");
         let is_chosen = os.attribute("firmware") == Some("efi");
         if !is_chosen && loader.and_then(|loader| loader.attribute("type")) != Some("pflash") {
             return;
         }
-        if !self.host.uefi {
+        if !self.host.uefi && firmware != Firmware::Same {
             let remedy = "install it: `apt install ovmf` on Debian and Ubuntu, `dnf install edk2-ovmf` on RHEL";
             self.obstacle("no_uefi", "the VM starts by UEFI, and this node has no such firmware for VMs", remedy);
         }
+        if firmware == Firmware::Unfit {
+            let message = "this node's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
+                           variables, without its boot entries and its own keys";
+            let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site to the same path on this \
+                          node; or choose the guest's boot loader at its console";
+            self.note("uefi_variables_left_out", message.to_owned(), remedy);
+        }
         let mut added = String::new();
-        if !is_chosen {
+        if firmware == Firmware::Same {
+            self.edits.unset(os, &["firmware"]);
+        } else if !is_chosen {
             self.edits.set(os, "firmware", "efi");
             let secure = loader.and_then(|loader| loader.attribute("secure")).unwrap_or("no");
             added += &format!("<firmware><feature enabled='{}' name='secure-boot'/></firmware>", escaped(secure));
         }
         let format = child(os, "nvram").and_then(|variables| variables.attribute("format"));
-        self.edits.remove_children(os, &["loader", "nvram"]);
+        self.edits.remove_children(os, &[if firmware == Firmware::Same { "firmware" } else { "loader" }, "nvram"]);
         if let Some(variables) = &self.wanted.variables {
             let format = format.map(|format| format!(" format='{}'", escaped(format))).unwrap_or_default();
             added += &format!("<nvram{format}>{}</nvram>", path(variables));

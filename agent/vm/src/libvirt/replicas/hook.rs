@@ -24,7 +24,7 @@ const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
 /// What the hook says, by which its refusal is known.
 const SAID: &str = "another cluster has the right to run this VM";
 /// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
-const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
+pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
 /// The hook of this host's libvirt, and the folder of its locks.
 #[derive(Clone, Debug)]
@@ -72,6 +72,11 @@ impl Hook {
     /// Whether a VM must not be started here.
     pub(super) fn is_locked(&self, vm: VmId) -> bool {
         self.locks.join(vm.to_string()).exists()
+    }
+
+    /// The file that says that a VM is off only because it is locked.
+    pub(super) fn stopped_file(&self, vm: VmId) -> PathBuf {
+        self.locks.join(format!("{vm}.stopped"))
     }
 
     /// Proves that libvirt asks the hook. `folder` is for the description of the domain that it must not start.

@@ -60,11 +60,11 @@ pub struct Guest {
 impl Host {
     /// Asks libvirt, and looks into `root`, which is `/` where libvirt's daemon has no root of its own.
     pub async fn read(virsh: &Virsh, root: &Path, renamed: &BTreeMap<String, String>) -> Result<Self, Refusal> {
-        let capabilities = virsh.run(ASK, &["capabilities"]).await?;
-        let domains = virsh.run(ASK, &["domcapabilities"]).await?;
-        // A host without libvirt's networks has none to offer.
-        let networks = virsh.run(ASK, &["net-list", "--name"]).await.unwrap_or_default();
-        let mut host = Self::parse(&capabilities, &domains)?;
+        let questions: [&[&str]; 3] = [&["capabilities"], &["domcapabilities"], &["net-list", "--name"]];
+        let (answers, failure) = virsh.each(ASK, &questions).await?;
+        let [capabilities, domains, networks] = [0, 1, 2].map(|number| answers[number].trim());
+        // The last question alone may fail: a host without libvirt's networks has none to offer.
+        let mut host = Self::parse(capabilities, domains).map_err(|unread| failure.map_or(unread, Refusal::from))?;
         host.networks = networks.lines().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
         host.renamed.clone_from(renamed);
         for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {

@@ -198,12 +198,19 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
         .remedy("no action is needed: it is tried again"))
 }
 
-/// The file of the UEFI variables that a description names.
+/// The file of the UEFI variables of a description.
 pub(super) fn variables_file(domain: Node<'_, '_>) -> Option<PathBuf> {
-    let variables = child(domain, "os").and_then(|os| child(os, "nvram"))?;
-    let source = child(variables, "source").and_then(|source| source.attribute("file")).map(str::to_owned);
-    let path = source.unwrap_or_else(|| content(variables).trim().to_owned());
-    path.starts_with('/').then(|| path.into())
+    let os = child(domain, "os")?;
+    let named = child(os, "nvram").map(|variables| {
+        let source = child(variables, "source").and_then(|source| source.attribute("file")).map(str::to_owned);
+        source.unwrap_or_else(|| content(variables).trim().to_owned())
+    });
+    // libvirt 9.0 chooses the firmware at each start, and names the file only while the VM runs.
+    let unnamed = || {
+        let name = child(domain, "name").filter(|_| os.attribute("firmware") == Some("efi"))?;
+        Some(format!("/var/lib/libvirt/qemu/nvram/{}_VARS.fd", content(name)))
+    };
+    named.filter(|path| path.starts_with('/')).or_else(unnamed).map(PathBuf::from)
 }
 
 /// Where libvirt keeps the state of the TPM that a description has.
@@ -356,5 +363,16 @@ mod tests {
         }
         let none = gather(root.path(), &xml("<nvram>/never-run.fd</nvram>", ""), false).unwrap();
         assert!(none.variables.is_none() && none.tpm.is_empty() && !none.autostart);
+    }
+
+    #[test]
+    fn variables_that_the_description_does_not_name_are_gathered() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("var/lib/libvirt/qemu/nvram");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join("win_VARS.fd"), "variables").unwrap();
+        let found = |os| gather(root.path(), &format!("<domain><name>win</name>{os}</domain>"), false).unwrap();
+        assert_eq!(found("<os firmware='efi'/>").variables.as_deref(), Some(&b"variables"[..]));
+        assert_eq!(found("<os/>").variables, None);
     }
 }

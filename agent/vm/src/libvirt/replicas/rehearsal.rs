@@ -10,7 +10,8 @@ use landfall_replica::folder::layout::{Layout, MANIFEST};
 use landfall_replica::image::ImageFormat;
 use uuid::Uuid;
 
-use super::failover_xml::{Layer, Rewritten, Wanted, rewrite};
+use super::failover_xml::{Layer, Rewritten, Wanted, rewrite_with};
+use super::firmware::Firmware;
 use super::host::Host;
 use super::machine_disk;
 use super::role::Role;
@@ -38,8 +39,8 @@ pub(super) fn newest(folder: &Path) -> Result<Option<Newest>, Refusal> {
     }))
 }
 
-/// What a failover of that point would define on `host`. Blocks.
-pub(super) fn rehearse(vm: VmId, newest: &Newest, host: &Host) -> Result<Rewritten, Refusal> {
+/// What a failover of that point would define on `host`, whose root is `root`. Blocks.
+pub(super) fn rehearse(vm: VmId, newest: &Newest, host: &Host, root: &Path) -> Result<Rewritten, Refusal> {
     let machine = machine_disk::read(&newest.machine)?;
     let layer = |target: &String| Layer { path: Path::new("/").join(target), format: ImageFormat::Qcow2 };
     let wanted = Wanted {
@@ -51,5 +52,5 @@ pub(super) fn rehearse(vm: VmId, newest: &Newest, host: &Host) -> Result<Rewritt
         seed: None,
         generation: Uuid::nil(),
     };
-    rewrite(&machine.xml, &wanted, host)
+    rewrite_with(&machine.xml, &wanted, host, Firmware::of(root, &machine)?)
 }
