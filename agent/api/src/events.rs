@@ -114,7 +114,7 @@ impl Events {
         let (id, at) = (kept.last_id + 1, self.clock.wall().into());
         let event = Event { id, at, severity, kind: kind.to_owned(), node, vm, message, fields };
         let repeats = kept.repeats(&event);
-        log(&event, repeats);
+        log(&event, repeats || kept.recent.back().is_some_and(|last| last.message == event.message));
         if repeats {
             return;
         }
@@ -173,7 +173,10 @@ impl Events {
 fn log(event: &Event, repeats: bool) {
     let Event { kind, message, .. } = event;
     let vm = event.vm.map(tracing::field::display);
-    let fields = (!event.fields.is_empty()).then(|| tracing::field::debug(&event.fields));
+    // Sentences that the message has as well.
+    let fields = event.fields.iter().filter(|(_, value)| !(value.contains(' ') && message.contains(*value)));
+    let fields: BTreeMap<_, _> = fields.collect();
+    let fields = (!fields.is_empty()).then(|| tracing::field::debug(&fields));
     match event.severity {
         Severity::Critical if !repeats => tracing::error!(kind, vm, fields, "{message}"),
         Severity::Warning if !repeats => tracing::warn!(kind, vm, fields, "{message}"),

@@ -23,6 +23,9 @@ use landfall_api::shapes::vm::{Health, ReplicationState};
 /// The code of a sender's fault where the other node does not answer, or the connection broke.
 const CONNECTION_LOST: &str = "connection_lost";
 
+/// The code of a sender's fault while the other site makes a replica of the VM's old disks, as in every reversal.
+pub const RETURNING: &str = "returning";
+
 /// The codes of faults of a VM that lie in its folder, and not in who uses it now.
 const BROKEN: [&str; 3] = ["invalid_file", "duplicate_vm", "image_unusable"];
 
@@ -83,7 +86,7 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
 /// the node that receives it with its data address, as far as both are known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
-        Some(Code::DiskGrowing) => {
+        code if code == Some(Code::DiskGrowing) || fault.code == RETURNING => {
             reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
             reasons.mended_by(fault.remedy.clone());
             return None;

@@ -120,6 +120,8 @@ fn each_rule_of_the_primary_is_a_reason_with_its_code_and_the_worst_comes_first(
     assert!(all.reasons()[4].contains("60 s behind"), "{all:?}");
     assert!(all.details.iter().all(|detail| !detail.command.is_empty()));
 
+    let returning = of(SenderFigures { fault: fault("returning"), ..sender(1) });
+    assert_eq!(codes(&returning), [warning("returning")]);
     let there = of(SenderFigures { fault: fault(Code::PausedAtReplica.word()), ..sender(1) });
     assert_eq!(
         (there.state, codes(&there)[0]),

@@ -6,6 +6,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::KEEP_OR_CANCEL;
 
+use crate::decide::health::RETURNING;
 use landfall_api::shapes::Utc;
 
 /// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
@@ -13,7 +14,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica) -> Option<Refusal> {
     if state.returns.contains(&replica.vm.id) {
         let message = format!("the disks that {} had here are being made a replica", replica.vm.name);
         return Some(
-            Refusal::new(Class::Unreachable, "returning", message)
+            Refusal::new(Class::Unreachable, RETURNING, message)
                 .remedy("no action is needed: this is retried automatically"),
         );
     }

@@ -52,7 +52,7 @@ use crate::send::capture::{Workshop, blocking, discard};
 use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
-use crate::send::record::{PointContent, Record};
+use crate::send::record::Record;
 use crate::send::session::{Meter, Session, Trouble};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
@@ -113,6 +113,8 @@ struct Line {
     clock_asked: Option<Time>,
     /// Whether the other nodes were asked for their indexes.
     borrowed: bool,
+    /// Whether the last try ended without a session.
+    unadmitted: bool,
     application: crate::decide::application::History,
 }
 
@@ -158,6 +160,7 @@ impl Sender {
             silent: None,
             clock_asked: None,
             borrowed: false,
+            unadmitted: false,
             application: Default::default(),
         };
         self.show_points(&line);
@@ -290,6 +293,7 @@ impl Sender {
 
     /// One try: everything that is still missing for the point that is due.
     async fn attempt(&mut self, line: &mut Line) -> Result<(), Trouble> {
+        let was_unadmitted = std::mem::replace(&mut line.unadmitted, true);
         self.listen(line);
         let at = self.locate(line).await?;
         let mut session = match line.session.take() {
@@ -300,13 +304,18 @@ impl Sender {
                 session
             }
         };
+        line.unadmitted = false;
+        if was_unadmitted {
+            // That fault is over, and the first copy or comparison that follows can take hours.
+            self.figures.send_modify(|figures| figures.fault = None);
+        }
         self.reconcile_flight(line, &session).await?;
         if line.flight.is_none() {
             let (workshop, now) = (self.workshop.clone(), self.node.outside.clock.now());
             blocking(move || workshop.room.check(&workshop.folder, now)).await?;
             self.activity("comparing");
             self.borrow_indexes(line, session.newest).await;
-            let base = prepare::base(self, line_base(line), &mut session).await?;
+            let base = prepare::base(self, line.record.acknowledged.clone(), &mut session).await?;
             self.activity("capturing");
             self.take_instant(line, base, &session).await?;
         }
@@ -436,9 +445,4 @@ async fn make_room(line: &mut Line) {
 /// The bytes that an extent covers.
 fn extent_range(extent: &Extent) -> Range<u64> {
     extent.offset..extent.offset + extent::length(extent)
-}
-
-/// What the record says of the newest acknowledged content.
-fn line_base(line: &Line) -> Option<PointContent> {
-    line.record.acknowledged.clone()
 }

@@ -304,30 +304,29 @@ async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), E
 
 impl ToText for FailoverStatus {
     fn text(&self, style: &Style) -> String {
-        let text = Facts::default()
-            .fact("uuid", self.uuid)
-            .fact("name", &self.name)
-            .fact("kind", self.kind.map_or_else(|| "-".to_owned(), |kind| word(&kind)))
-            .fact("step", &self.step)
-            // An unplanned failover never has it, which would only alarm whoever has just made one.
-            .each(
-                "right to run here",
-                (style.width.is_none() || self.kind != Some(FailoverWord::Unplanned)).then_some(if self.right_to_run {
-                    "yes"
-                } else {
-                    "no"
-                }),
-            )
-            .fact("point", or_dash(self.point))
-            .fact("point verified", self.point_verified_at.map_or_else(|| UNVERIFIED.to_owned(), |at| at.to_string()))
-            .fact("started", or_dash(self.started_at))
-            .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
-            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
-            .fact("node", or_dash(self.node.as_ref()))
-            .fact("runs as", or_dash(self.run_vm))
-            .fact("parent", or_dash(self.parent.as_ref()))
-            .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
-            .each("branch kept", &self.branches);
+        let verified = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
+        let text =
+            Facts::default()
+                .fact("uuid", self.uuid)
+                .fact("name", &self.name)
+                .fact("kind", self.kind.map_or_else(|| "-".to_owned(), |kind| word(&kind)))
+                .fact("step", &self.step)
+                // An unplanned failover never has it, which would only alarm whoever has just made one.
+                .each(
+                    "right to run here",
+                    (style.width.is_none() || self.kind != Some(FailoverWord::Unplanned))
+                        .then_some(if self.right_to_run { "yes" } else { "no" }),
+                )
+                .fact("point", or_dash(self.point))
+                .fact("point verified", or_dash(verified))
+                .fact("started", or_dash(self.started_at))
+                .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
+                .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
+                .fact("node", or_dash(self.node.as_ref()))
+                .fact("runs as", or_dash(self.run_vm))
+                .fact("parent", or_dash(self.parent.as_ref()))
+                .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
+                .each("branch kept", &self.branches);
         match &self.fault {
             Some(fault) => text.fact("fault", &fault.message).each("remedy", &fault.remedy).text(style),
             None => text.text(style),
