@@ -54,6 +54,23 @@ fn a_frozen_guest_gives_a_clean_file_system_and_is_thawed_whoever_dies() {
         p1.continue_agent();
     }
 
+    // A freeze that happens only after the service has stopped waiting for it.
+    let in_guest = |program: &str| {
+        let run = serde_json::json!({"execute": "guest-exec", "arguments": {"path": program, "arg": ["/slow-freeze"]}});
+        eventually(LONG, "the guest to be thawed", || host.try_virsh(&["qemu-agent-command", MAIL, &run.to_string()]));
+    };
+    if landfall_kit::rounds(0, 1) > 0 {
+        in_guest("/bin/touch");
+        p1.cli(["settings", "set", "application_points=1"]);
+        shows(p1, "the freeze to fail", |shown| shown["reading"].to_string().contains("not respond"));
+        p1.cli(["settings", "set", "application_points=0"]);
+        in_guest("/bin/rm");
+        // Otherwise the guest is asked again only after five minutes.
+        p1.kill_agent();
+        p1.start();
+        p1.wait_ready();
+    }
+
     p1.cli(["settings", "set", "application_points=1"]);
     assert_eq!(files(&r, "application"), (false, "unsynced".to_owned()));
     crate::stage::goes_on(r.first());

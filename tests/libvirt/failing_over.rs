@@ -1,16 +1,19 @@
 //! A VM of libvirt at the other site: tried, brought up under a new address, and home again.
 
+use std::fs;
 use std::time::Duration;
 
 use landfall_kit::process::eventually;
 
 use crate::guest::System;
+use crate::machine::{Disk, Machine, path, xml};
 use crate::site::Users;
 use crate::site_with;
 use crate::stage::{
     DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, clusters, console_says, exported, goes_on, is, mail, number_after,
-    replicated, sent,
+    reading, replicated, sent, shows,
 };
+use crate::trap::Trap;
 
 /// The address at the other site.
 const AWAY: &str = "10.77.0.60";
@@ -40,6 +43,22 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     let left = away.virsh(&["list", "--all", "--name"]);
     assert_eq!(left, MAIL, "the replica's domain alone");
 
+    // A planned failover that is cancelled after the guest was asked to shut down.
+    let (run, trap) = (home.virsh(&["domid", MAIL]), Trap::set(home, "shutdown"));
+    p1.cli(["failover", "planned", MAIL, "--yes"]);
+    let trap = trap.sprung();
+    p1.cli(["failover", "cancel", MAIL, "--yes"]);
+    drop(trap);
+    eventually(LONG, "the guest to run again", || home.virsh(&["domid", MAIL]) != run && system.ping(home, HOME));
+
+    // A disk comes and goes while the guest runs.
+    let is_read = |shown: &serde_json::Value| reading(shown, "vdc").is_some();
+    home.virsh(&["attach-disk", MAIL, path(&machine.image("vdc", "4M")), "vdc", "--subdriver", "qcow2"]);
+    shows(p1, "the new disk to be read", is_read);
+    eventually(LONG, "the disk to go", || home.try_virsh(&["detach-disk", MAIL, "vdc"]));
+    shows(p1, "a cycle without it", |shown| reading(shown, "vda").is_some() && !is_read(shown));
+    goes_on(r1);
+
     // The primary's host is lost.
     let known = exported(&r, "last");
     p1.lose();
@@ -66,4 +85,41 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     assert!(number_after(&told, "begun at") > known, "{told}");
     eventually(Duration::from_secs(30), "the old address to be free", || !system.ping(home, AWAY));
     drop(machine);
+}
+
+#[test]
+fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
+    let test = "UEFI variables arrive at the other site";
+    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    if !home.virsh(&["domcapabilities"]).contains("<value>efi</value>") {
+        return landfall_kit::say_skipped(test, "it needs ovmf");
+    }
+    let machine = Machine::at(&site, home, MAIL);
+    let described = xml(MAIL, &[Disk::of("vda", &machine.image("vda", "8M"))], "");
+    home.virsh(&["define", path(&machine.file("domain.xml", &described.replace("<os>", "<os firmware='efi'>")))]);
+    machine.start();
+    let file = home.folder().join("lib/qemu/nvram/mail_VARS.fd");
+    let mut variables = fs::read(&file).unwrap();
+    variables[60_000..60_004].copy_from_slice(b"mine");
+    fs::write(&file, &variables).unwrap();
+    let (r, p) = clusters(&site);
+    replicated(&r, &p);
+
+    home.virsh(&["destroy", MAIL]);
+    let trap = Trap::set(away, "define");
+    p.first().cli(["failover", "planned", MAIL, "--yes"]);
+    let trap = trap.sprung();
+    let defined = away.virsh(&["dumpxml", MAIL]);
+    let (_, there) = defined.split_once("</nvram>").and_then(|(before, _)| before.rsplit_once('>')).expect(&defined);
+    assert!(fs::read(there).unwrap() == variables);
+    drop(trap);
+    allow_return(&p);
+    let trap = Trap::set(away, "backup-begin");
+    eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
+    let _comparing = trap.sprung();
+    let shown = r.first().cli(["vm", "show", MAIL]);
+    assert!(shown["fault"].is_null(), "the wait for the other site is over: {shown}");
+    assert_eq!(away.virsh(&["domstate", MAIL]), "running");
+    assert!(file.exists(), "the old copy keeps its own");
 }

@@ -107,7 +107,9 @@ boot p1 1
 eventually says branch at p1 landfall status
 at r1 landfall failover resolve web --keep here --yes --wait
 at r1 landfall failover reverse web --wait
+eventually says replicating at r1 landfall vm list
 at r1 landfall failover planned web --yes --wait
+says 'Power down' cat "$work/r1/opt/console"
 at p1 landfall failover reverse web --wait
 goes_on r1
 [[ -n $(qemu p1) && -z $(qemu r1 || true) ]]
