@@ -2,6 +2,9 @@
 //! a seeded mutator by `tests/decoders` on every run of the tests. None may panic, whatever the bytes; what can be read can
 //! be written and read again, and is the same.
 
+#[path = "libvirt.rs"]
+mod libvirt;
+
 use std::fmt::Debug;
 use std::fs;
 use std::net::IpAddr;
@@ -61,6 +64,10 @@ pub const TARGETS: &[Target] = &[
     ("vm_file", vm_file),
     ("lan", lan),
     ("texts", texts),
+    ("domain", libvirt::domain),
+    ("machine", libvirt::machine),
+    ("nbd_handshake", libvirt::nbd_handshake),
+    ("nbd_reply", libvirt::nbd_reply),
 ];
 
 /// Reads `bytes` as a `T`: then it can be written, and is the same when it is read again.

@@ -13,9 +13,13 @@ use landfall_proto::model::{Command, Found, Proposal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::image::{ChangeSetWriter, IndexWriter, extent};
 use landfall_store::State;
+use landfall_vm::libvirt::replicas::machine_disk::{self, Machine};
 
 /// A node's file.
 const CONFIG: &str = include_str!("../../agent/vm/src/config/node/example.toml");
+
+/// A VM as libvirt describes it.
+const DOMAIN: &str = include_str!("../../agent/vm/src/libvirt/replicas/testdata/primary.xml");
 
 /// Values of settings, names, addresses.
 const TEXTS: &[&str] = &[
@@ -145,6 +149,15 @@ fn indexes() -> Vec<Vec<u8>> {
     vec![fs::read(&path).unwrap()]
 }
 
+/// The beginning of a `machine` disk; the rest is zeroes.
+fn machines() -> Vec<Vec<u8>> {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, tpm) = (folder.path().join("machine"), [("tpm2-00.permall".to_owned(), vec![2; 40])].into());
+    let machine = Machine { xml: "<domain/>".to_owned(), variables: Some(vec![1; 40]), tpm, autostart: true };
+    machine_disk::write(&path, &machine).unwrap();
+    vec![fs::read(&path).unwrap()[..4096].to_vec()]
+}
+
 /// An empty state, and one to which every golden command was applied; some are refused, which leaves an answer.
 fn states() -> Vec<Vec<u8>> {
     let found: Found = codec::decode(&golden(&["found"])[0]).unwrap();
@@ -184,6 +197,8 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "index" => indexes(),
         "record" => vec![codec::encode(&Record::default()).unwrap()],
         "config" => vec![CONFIG.as_bytes().to_vec()],
+        "domain" => vec![DOMAIN.as_bytes().to_vec()],
+        "machine" => machines(),
         "lan" => frames_of_the_lan(),
         "texts" => TEXTS.iter().map(|text| text.as_bytes().to_vec()).collect(),
         _ => Vec::new(),

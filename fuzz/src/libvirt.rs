@@ -1,0 +1,109 @@
+//! The decoders of what hypervisors say: a VM's description from another site, and the answers of an NBD server.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixListener;
+
+use landfall_proto::id::VmId;
+use landfall_replica::image::{Export, Readable, Source};
+use landfall_vm::libvirt::replicas::failover_xml::{Layer, Wanted, rewrite};
+use landfall_vm::libvirt::replicas::host::{Guest, Host};
+use landfall_vm::libvirt::replicas::machine_disk;
+use landfall_vm::libvirt::replicas::role::Role;
+use landfall_vm::service::{ImageFormat, VmRole};
+use uuid::Uuid;
+
+/// A good handshake, for a disk of [`DISK_BYTES`] with the contexts `base:allocation` and `changed`.
+const HANDSHAKE: &[u8] = include_bytes!("../seeds/nbd_handshake/good.bin");
+const DISK_BYTES: u64 = 1 << 20;
+/// What a client's request begins with.
+const REQUEST: u32 = 0x2560_9513;
+
+/// What a failover makes of a description is a description again: the VM comes home by the same way.
+pub fn domain(bytes: &[u8]) {
+    let Ok(xml) = std::str::from_utf8(bytes) else { return };
+    let guest = Guest { machines: ["q35".to_owned()].into(), kinds: ["kvm".to_owned()].into() };
+    let host = Host {
+        architecture: "x86_64".to_owned(),
+        guests: [("x86_64".to_owned(), guest)].into(),
+        displays: ["vnc".to_owned()].into(),
+        video: ["vga".to_owned()].into(),
+        bridges: ["br0".to_owned()].into(),
+        ..Host::default()
+    };
+    let layer = |path: &str| Layer { path: path.into(), format: ImageFormat::Qcow2 };
+    for part in [VmRole::Test, VmRole::FailedOver] {
+        let wanted = Wanted {
+            name: "a <'&\">".to_owned(),
+            id: VmId(Uuid::from_u128(7)),
+            role: Role { part, folder: "/r & s".to_owned(), autostart: false },
+            disks: BTreeMap::from([("vda".to_owned(), vec![layer("/r & s/top"), layer("/r & s/base")])]),
+            variables: Some("/r & s/variables".into()),
+            seed: Some("/r & s/seed".into()),
+            generation: Uuid::nil(),
+        };
+        let Ok(there) = rewrite(xml, &wanted, &host) else { return };
+        let home = rewrite(&there.xml, &wanted, &host);
+        assert!(home.is_ok(), "{home:?} of {}", there.xml);
+    }
+}
+
+/// No name in a `machine` disk leads out of the folder into which its files are put.
+pub fn machine(bytes: &[u8]) {
+    let mut whole = bytes.to_vec();
+    whole.resize(bytes.len().next_multiple_of(4096), 0);
+    super::as_file(&whole, |path| {
+        let Ok(machine) = machine_disk::read(path) else { return };
+        assert!(machine.tpm.keys().all(|name| !name.contains('/') && !name.starts_with('.')), "{machine:?}");
+    });
+}
+
+pub fn nbd_handshake(bytes: &[u8]) {
+    served(bytes, None, |_| {});
+}
+
+/// The first byte chooses the question, the others answer it.
+pub fn nbd_reply(bytes: &[u8]) {
+    let Some((question, answer)) = bytes.split_first() else { return };
+    served(HANDSHAKE, Some(answer), |disk| match question % 3 {
+        0 => drop(disk.read_at(8192, &mut [0; 512])),
+        1 => {
+            let run = disk.run_at(0, DISK_BYTES);
+            assert!(run.as_ref().map_or(true, |run| (1..=DISK_BYTES).contains(&run.length)), "{run:?}");
+        }
+        _ => {
+            let changed = disk.changed().ok().flatten().unwrap_or_default();
+            assert!(changed.iter().all(|range| range.start < range.end && range.end <= DISK_BYTES), "{changed:?}");
+        }
+    });
+}
+
+/// Has `ask` use the disk of a server that says `handshake`, then `answer` to the first request, and nothing more.
+fn served(handshake: &[u8], answer: Option<&[u8]>, ask: impl FnOnce(&Source)) {
+    let Ok(folder) = tempfile::tempdir() else { return };
+    let export = Export { socket: folder.path().join("nbd"), name: "vda".into(), changed: Some("changed".into()) };
+    let Ok(listener) = UnixListener::bind(&export.socket) else { return };
+    let serve = move || -> io::Result<u64> {
+        let (mut stream, _) = listener.accept()?;
+        let mut client = BufReader::new(stream.try_clone()?);
+        stream.write_all(handshake)?;
+        if let Some(answer) = answer {
+            let (mut last, mut byte) = (0, [0]);
+            while last != REQUEST {
+                client.read_exact(&mut byte)?;
+                last = (last << 8) | u32::from(byte[0]);
+            }
+            stream.write_all(answer)?;
+        }
+        stream.shutdown(Shutdown::Write)?;
+        io::copy(&mut client, &mut io::sink())
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(serve);
+        match Source::view(&export, DISK_BYTES) {
+            Ok(disk) => ask(&disk),
+            Err(refusal) => assert!(handshake != HANDSHAKE, "{refusal}"),
+        }
+    });
+}
