@@ -77,6 +77,22 @@ fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
 }
 
 #[test]
+fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
+    let (r, p, _) = replicated(&["r1"]);
+    let (r1, p1) = (r.first(), p.first());
+    authorize(p1, R_CAP);
+    failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
+    at_step(r1, "running");
+    let left = r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap().clone();
+    failover(r1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
+    is(p1, "replica");
+    goes_on(p1);
+    let oldest = p1.cli(["point", "list", WORK])[0].clone();
+    assert_eq!((&oldest["root"], &oldest["taken_at"]), (&left["root"], &left["taken_at"]));
+    assert!(left["taken_at"].is_string(), "{left}");
+}
+
+#[test]
 fn every_agent_may_be_killed_while_a_failover_is_reversed() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use landfall_proto::id::{SenderEpoch, VmId};
+use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::message::control::ControlRequest;
 use landfall_proto::model::{FailoverStep, Replica, Return};
 use landfall_proto::{Class, Refusal};
@@ -18,10 +18,11 @@ use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
 use crate::membership::peers;
 use crate::send::capture::{blocking, image_of};
+use crate::send::record::Record;
 use landfall_api::events::Happening;
 use landfall_replica::folder::local::Local;
 use landfall_replica::folder::{Epochs, ReplicaStore};
-use landfall_replica::image::{Readable, Source};
+use landfall_replica::image::{FileStamp, Readable, Source};
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
@@ -44,6 +45,8 @@ impl Failover {
         let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         let store = self.replicas.store(&replica).await?;
         let mut guard = store.lock_owned().await;
+        // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.
+        self.replicas.record(vm, replica.epoch, &guard);
         if let Some(report) = own {
             if report.state != VmState::Stopped {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
@@ -95,8 +98,11 @@ impl Failover {
         let epochs = Epochs { assignment: replica.epoch, cluster, sender: SenderEpoch(replica.epoch.0) };
         let (disks, points) = (replica.vm.disks.clone(), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
-        let taken_at = clock.wall();
+        let sent_from = self.senders.folder(replica.vm.id);
         blocking(move || {
+            // These disks lack all that the VM has written since it left, and the point's time must say so.
+            let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
+            let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
             store.set_recovery_points(points)?;
             let sources = disks
                 .iter()
@@ -112,4 +118,10 @@ impl Failover {
         })
         .await
     }
+}
+
+/// When the last of those `images` that are files was written. Blocks.
+fn last_written(images: &[Image]) -> Option<UnixMillis> {
+    let nanos = images.iter().filter_map(|image| Some(FileStamp::of(&image.path).ok()??.mtime_nanos)).max()?;
+    u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
 }

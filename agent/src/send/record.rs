@@ -47,8 +47,7 @@ impl Record {
     /// relationship only what describes the disks is kept: its points are not this one's, and nobody may wait for them
     /// or ask for them.
     pub fn load(folder: &Path, relationship: UnixMillis) -> (Self, bool) {
-        let bytes = std::fs::read(path(folder)).unwrap_or_default();
-        let mut record = Self::decode(&bytes).unwrap_or_default();
+        let mut record = Self::read(folder).unwrap_or_default();
         let is_new = record.relationship != relationship;
         if is_new {
             record.points.clear();
@@ -56,6 +55,11 @@ impl Record {
             record.relationship = relationship;
         }
         (record, is_new)
+    }
+
+    /// The record in `folder` as it was saved, if it can be read. Blocks.
+    pub(crate) fn read(folder: &Path) -> Option<Self> {
+        Self::decode(&std::fs::read(path(folder)).ok()?)
     }
 
     /// The record whose file has these bytes; `None` where they are damaged. The first release wrote no checksum.
@@ -125,6 +129,12 @@ impl Record {
         known
     }
 
+    /// When the point `sequence` was taken. If that is not known, an earlier time: a loss must not look smaller.
+    pub(crate) fn taken_at(&self, sequence: u64) -> UnixMillis {
+        let known = self.known().into_iter().rfind(|point| point.sequence <= sequence);
+        known.map_or(self.relationship, |point| point.taken_at)
+    }
+
     /// The newest point that counts, and the newest of those after it that the holder was not sure of.
     pub fn newest(&self) -> (Option<&Point>, Option<&Point>) {
         let counts = |point: &&Point| point.state != PointState::Unconfirmed;
@@ -174,6 +184,15 @@ mod tests {
     fn acknowledge(record: &mut Record, point: Point) {
         let tip = Tip { sequence: point.sequence, root: point.root };
         record.acknowledge(point, None, PointContent { tip, disks: vec![("vda".parse().unwrap(), Root([2; 32]))] });
+    }
+
+    #[test]
+    fn a_point_that_is_not_known_is_never_dated_too_late() {
+        let taken = |sequence| Point { taken_at: UnixMillis(sequence * 100), ..point(sequence, 1, "r1") };
+        let mut record = Record { relationship: UnixMillis(50), ..Record::default() };
+        record.learn(&[taken(2)]);
+        [4, 7].into_iter().for_each(|sequence| acknowledge(&mut record, taken(sequence)));
+        assert_eq!([1, 2, 4, 6, 7, 8].map(|sequence| record.taken_at(sequence).0), [50, 200, 400, 400, 700, 700]);
     }
 
     #[test]

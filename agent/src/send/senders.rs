@@ -266,7 +266,8 @@ impl Senders {
         lock(&self.workshops).entry(vm).or_insert_with(|| Workshop::new(self.folder(vm))).clone()
     }
 
-    fn folder(&self, vm: VmId) -> PathBuf {
+    /// Where this node keeps what it remembers as the sender of `vm`, also when it is that no longer.
+    pub(crate) fn folder(&self, vm: VmId) -> PathBuf {
         self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
     }
 
