@@ -68,6 +68,8 @@ pub enum Failure {
     NoNode,
     /// The node was reached, and then something went wrong.
     AtNode,
+    /// The sender itself failed, which says nothing about where the replica is.
+    Here,
 }
 
 /// The next try after `failures` failures in a row, the last one `how`; `jitter` in 0..=255 spreads the senders of a
@@ -77,7 +79,7 @@ pub fn again(failures: u32, how: Failure, jitter: u8) -> Again {
     let wait = doubled.min(BACK_OFF_MAX);
     let after = wait / 2 + wait / 2 * u32::from(jitter) / 255;
     let tries = if how == Failure::NoNode { TRIES_WITHOUT_ANSWER } else { TRIES_BEFORE_ASKING };
-    Again { after, ask_cap: failures >= tries }
+    Again { after, ask_cap: how != Failure::Here && failures >= tries }
 }
 
 #[cfg(test)]
@@ -85,6 +87,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_sender_that_fails_itself_keeps_its_holder_and_so_needs_no_broker() {
+        let asks = |how| (1..100).any(|failures| again(failures, how, 0).ask_cap);
+        assert_eq!([Failure::NoNode, Failure::AtNode, Failure::Here].map(asks), [true, true, false]);
+    }
 
     #[test]
     fn a_long_cycle_counts_as_missed_and_never_overlaps() {

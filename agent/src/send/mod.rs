@@ -17,6 +17,7 @@ pub mod capture;
 mod clock;
 mod flight;
 mod hold;
+mod locating;
 mod moved;
 mod parcel;
 pub mod places;
@@ -34,7 +35,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::Refusal;
+use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, NodeName, UnixMillis};
 use landfall_proto::message::broker::Location;
@@ -42,7 +44,6 @@ use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
-use landfall_proto::{Code, Refusal};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
@@ -58,9 +59,6 @@ use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
 use landfall_api::events::Happening;
 use landfall_replica::image::{extent, inspect};
-
-/// How long a question to the CAP may take, retries included.
-const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Extents between the reader of a spool or disk and its session, 2 MiB at most: the network has a window of its own.
 const EXTENTS_AHEAD: usize = 4;
@@ -236,7 +234,11 @@ impl Sender {
             }
             let mut jitter = [0];
             self.node.outside.random.fill(&mut jitter);
-            let how = if matches!(trouble, Trouble::NoNode(_)) { Failure::NoNode } else { Failure::AtNode };
+            let how = match trouble {
+                Trouble::NoNode(_) => Failure::NoNode,
+                Trouble::Here(_) => Failure::Here,
+                _ => Failure::AtNode,
+            };
             line.silent = line.at.as_ref().map(|at| at.epoch).filter(|_| how == Failure::NoNode);
             let again = cycle::again(failures, how, jitter[0]);
             // Whoever says that it is paused is the one that receives it.
@@ -269,25 +271,6 @@ impl Sender {
     fn log_failure(&self, fault: &Refusal, failures: u32) {
         if self.figures.borrow().fault.as_ref() != Some(fault) {
             tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {fault}");
-        }
-    }
-
-    /// Takes in a notice that is news. An old one is not followed again: where it led nowhere, the CAP knows better.
-    fn listen(&mut self, line: &mut Line) {
-        let Some(heard) = self.heard.borrow().clone() else { return };
-        if line.heard.is_some_and(|known| heard.epoch <= known) {
-            return;
-        }
-        line.heard = Some(heard.epoch);
-        if line.at.as_ref().is_none_or(|at| at.epoch < heard.epoch) {
-            line.session = None;
-            line.at = Some(heard);
-        }
-    }
-
-    fn follow(&self, line: &mut Line, to: Location) {
-        if line.at.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
-            line.at = Some(to);
         }
     }
 
@@ -340,48 +323,6 @@ impl Sender {
 
     fn activity(&self, word: &str) {
         self.figures.send_modify(|figures| word.clone_into(&mut figures.activity));
-    }
-
-    /// Where to send: as last known, else as the CAP says.
-    async fn locate(&mut self, line: &mut Line) -> Result<Location, Trouble> {
-        if let Some(at) = &line.at {
-            return Ok(at.clone());
-        }
-        self.activity("locating");
-        if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
-            let agents: Vec<_> = peer.list.members.iter().map(|member| member.control).collect();
-            self.broker.set_agents(&agents);
-        }
-        let vm = self.primary.vm.id;
-        let located = match line.doubt {
-            true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
-            false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
-        };
-        let at = match located {
-            // Nothing was acknowledged there, so nothing is lost elsewhere; without another node it is tried again.
-            Ok(at) if line.silent == Some(at.epoch) && line.record.points.is_empty() => {
-                self.place_again(Some(at.epoch)).await.unwrap_or(at)
-            }
-            Ok(at) => at,
-            Err(refusal) if Code::of(&refusal) == Some(Code::NoReplica) => self.place_again(None).await?,
-            Err(refusal) => return Err(Trouble::Refused(refusal)),
-        };
-        line.at = Some(at.clone());
-        let told = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
-        let event = Happening::info("replica_located", told).vm(self.primary.vm.id).node(&self.node.name);
-        self.node.events.record(event.with("epoch", &at.epoch));
-        self.received_at(&at);
-        Ok(at)
-    }
-
-    /// The other side keeps no replica, or on a node that does not answer: it is placed anew.
-    async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, Trouble> {
-        self.activity("placing");
-        let Primary { vm, frequency, recovery_points, .. } = &self.primary;
-        let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, self.node.state().lineage(vm.id));
-        let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of, lineage };
-        let placed = self.broker.place(wish, BROKER_DEADLINE).await;
-        placed.map(|(at, _)| at).map_err(Trouble::Refused)
     }
 
     async fn open(&mut self, line: &Line, at: &Location) -> Result<Session, Trouble> {

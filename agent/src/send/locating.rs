@@ -1,0 +1,79 @@
+//! Which node a sender sends to: by notices, by redirects, and by asking the CAP.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Code;
+use landfall_proto::client::ReplicaRequest;
+use landfall_proto::id::Epoch;
+use landfall_proto::message::broker::Location;
+use landfall_proto::model::Primary;
+
+use super::session::Trouble;
+use super::{Line, Sender};
+
+/// How long a question to the CAP may take, retries included.
+const BROKER_DEADLINE: Duration = Duration::from_secs(15);
+
+impl Sender {
+    /// Takes in a notice that is news. An old one is not followed again: where it led nowhere, the CAP knows better.
+    pub(super) fn listen(&mut self, line: &mut Line) {
+        let Some(heard) = self.heard.borrow().clone() else { return };
+        if line.heard.is_some_and(|known| heard.epoch <= known) {
+            return;
+        }
+        line.heard = Some(heard.epoch);
+        if line.at.as_ref().is_none_or(|at| at.epoch < heard.epoch) {
+            line.session = None;
+            line.at = Some(heard);
+        }
+    }
+
+    pub(super) fn follow(&self, line: &mut Line, to: Location) {
+        if line.at.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
+            line.at = Some(to);
+        }
+    }
+
+    /// Where to send: as last known, else as the CAP says.
+    pub(super) async fn locate(&mut self, line: &mut Line) -> Result<Location, Trouble> {
+        if let Some(at) = &line.at {
+            return Ok(at.clone());
+        }
+        self.activity("locating");
+        if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
+            let agents: Vec<_> = peer.list.members.iter().map(|member| member.control).collect();
+            self.broker.set_agents(&agents);
+        }
+        let vm = self.primary.vm.id;
+        let located = match line.doubt {
+            true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
+            false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
+        };
+        let at = match located {
+            // Nothing was acknowledged there, so nothing is lost elsewhere; without another node it is tried again.
+            Ok(at) if line.silent == Some(at.epoch) && line.record.points.is_empty() => {
+                self.place_again(Some(at.epoch)).await.unwrap_or(at)
+            }
+            Ok(at) => at,
+            Err(refusal) if Code::of(&refusal) == Some(Code::NoReplica) => self.place_again(None).await?,
+            Err(refusal) => return Err(Trouble::Refused(refusal)),
+        };
+        line.at = Some(at.clone());
+        let told = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
+        let event = Happening::info("replica_located", told).vm(self.primary.vm.id).node(&self.node.name);
+        self.node.events.record(event.with("epoch", &at.epoch));
+        self.received_at(&at);
+        Ok(at)
+    }
+
+    /// The other side keeps no replica, or on a node that does not answer: it is placed anew.
+    async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, Trouble> {
+        self.activity("placing");
+        let Primary { vm, frequency, recovery_points, .. } = &self.primary;
+        let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, self.node.state().lineage(vm.id));
+        let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of, lineage };
+        let placed = self.broker.place(wish, BROKER_DEADLINE).await;
+        placed.map(|(at, _)| at).map_err(Trouble::Refused)
+    }
+}
