@@ -101,11 +101,16 @@ pub fn is_outdated(committed: Option<u64>, measured: u64) -> bool {
     committed.abs_diff(measured) > margin
 }
 
-/// Bytes that are counted for disks of `bytes`, of which `allocated` are in use: those and half as much again for what
-/// the VM writes and for older points, but no more than all.
+/// What a disk holds, and half as much again for what the VM writes and for older points.
+fn grown(held: u64) -> u64 {
+    held.saturating_add(held / 2).saturating_add(GROWTH_BYTES)
+}
+
+/// Bytes that are counted for disks of `bytes`, of which `allocated` are in use, but no more than all.
 fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
-    let grown = |held: u64| held.saturating_add(held / 2).saturating_add(GROWTH_BYTES);
-    allocated.map_or(bytes, |held| grown(held).min(bytes))
+    // A replica has hashes of holes too: a 128th of the size for its blocks, and a 2048th for each of a few points.
+    let hashes = bytes / 100;
+    allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
 }
 
 /// Why each of them was passed over, as one line.
@@ -290,7 +295,7 @@ mod tests {
             one.rooms[0].free_bytes = free;
             objection(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
         };
-        let (held, needed) = (2 << 30, (4 << 30) + RESERVE_BYTES);
+        let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 100 + RESERVE_BYTES);
         assert_eq!(thin(Some(held), needed), None);
         let refused = thin(Some(held), needed - 1).unwrap();
         assert!(refused.contains(&format!("hold {held} of their {} bytes", 1_u64 << 40)), "{refused}");
@@ -302,7 +307,7 @@ mod tests {
     #[test]
     fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_used_up() {
         for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
-            let counted = counted(u64::MAX, Some(committed));
+            let counted = grown(committed);
             assert!(!is_outdated(Some(committed), committed) && is_outdated(Some(committed), counted));
             let at = (committed..counted).step_by(1 << 26).find(|now| is_outdated(Some(committed), *now)).unwrap();
             assert!(at - committed <= (counted - committed) / 2 + (1 << 26), "{committed}: {at} of {counted}");
@@ -357,7 +362,7 @@ mod tests {
         assert_eq!(promised(&Replica { acknowledged: false, ..replica(1, here) }), 0, "the VM that is placed");
         let mut thin = Replica { acknowledged: false, allocated: Since(Some(1 << 30)), ..replica(2, here) };
         thin.vm.disks[0].bytes = 1 << 40;
-        assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES);
+        assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 100);
         assert_eq!(promised(&Replica { acknowledged: false, ..replica(2, other) }), 0);
         assert_eq!(promised(&Replica { storage: "fast".parse().unwrap(), ..filling.clone() }), 0);
         assert_eq!(promised(&Replica { seeding: Some(here), ..replica(2, other) }), 10);
