@@ -49,7 +49,12 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     let trap = trap.sprung();
     p1.cli(["failover", "cancel", MAIL, "--yes"]);
     drop(trap);
-    eventually(LONG, "the guest to run again", || home.virsh(&["domid", MAIL]) != run && system.ping(home, HOME));
+    eventually(LONG, "the VM to run again", || ![&*run, "-"].contains(&&*home.virsh(&["domid", MAIL])));
+
+    // A guest that is still starting misses the first request.
+    assert_eq!(p1.cli(["vm", "stop", MAIL])[0]["vm_state"], "stopped");
+    p1.cli(["vm", "start", MAIL]);
+    eventually(LONG, "the guest to answer", || system.ping(home, HOME));
 
     // A disk comes and goes while the guest runs.
     let is_read = |shown: &serde_json::Value| reading(shown, "vdc").is_some();
@@ -115,11 +120,16 @@ fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
     assert!(fs::read(there).unwrap() == variables);
     drop(trap);
     allow_return(&p);
-    let trap = Trap::set(away, "backup-begin");
+    let (trap, returning) = (Trap::set(away, "backup-begin"), Trap::set(home, "undefine"));
     eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
+    let returning = returning.sprung();
+    let listed = p.first().call_within(Duration::from_secs(15), ["vm", "list"]).stdout;
+    assert!(listed.contains("replica"), "it answers while the old disks are taken in: {listed}");
+    drop(returning);
     let _comparing = trap.sprung();
     let shown = r.first().cli(["vm", "show", MAIL]);
     assert!(shown["fault"].is_null(), "the wait for the other site is over: {shown}");
     assert_eq!(away.virsh(&["domstate", MAIL]), "running");
     assert!(file.exists(), "the old copy keeps its own");
+    assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));
 }

@@ -127,7 +127,7 @@ pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, u
         None => Standing::Superseded,
         Some(Keep::Unknown) if !uses.told => Standing::Used("the VM service does not say which VMs use it"),
         Some(Keep::Unknown) if uses.by_vm || files.registered => {
-            Standing::Used("a VM of this node has its disks there")
+            Standing::Used("a VM of this node may have its disks there")
         }
         Some(Keep::Unknown) if uses.written => Standing::Used("it has disks that the VM wrote here after a failover"),
         Some(Keep::Unknown) if files.branches => Standing::Used("it has a branch of which there is no other copy"),

@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
-use landfall_proto::model::Command;
+use landfall_proto::model::{Command, DiskSpec};
 use landfall_store::State;
 use serde::Serialize;
 
@@ -22,6 +22,7 @@ use crate::node::Node;
 use crate::node::answers::fits;
 use crate::send::capture::blocking;
 use landfall_replica::image::qcow2;
+use landfall_vm::libvirt::retired_images;
 use landfall_vm::service::{Image, ImageFormat, VmReport};
 
 /// What the name of a VM's file begins with after its VM has left the folder; the failover follows.
@@ -82,7 +83,11 @@ impl Replicas {
     pub async fn files_of(&self, vm: VmId) -> VmFiles {
         let node = &self.node;
         let vms = node.vms.vms();
-        let replica = node.state().replicas.get(&vm).filter(|replica| replica.is_kept_at(node.me)).cloned();
+        let state = node.state();
+        let replica = state.replicas.get(&vm);
+        let spec = replica.map(|replica| &replica.vm).or(state.primaries.get(&vm).map(|primary| &primary.vm));
+        let disks = spec.map(|spec| spec.disks.clone());
+        let replica = replica.filter(|replica| replica.is_kept_at(node.me));
         let replica = replica.and_then(|replica| self.folder(&replica.storage, vm).ok());
         let path = node.config.vm_service.as_ref().map(|service| service.path.clone());
         let found = blocking(move || {
@@ -90,7 +95,7 @@ impl Replicas {
             let used: BTreeSet<&Path> =
                 vms.iter().flat_map(|seen| &seen.images).map(|one| one.path.as_path()).collect();
             let images = vms.iter().filter(|seen| seen.vm.id == vm).flat_map(|seen| &seen.images);
-            let left = path.map(|path| left_in(&path, vm)).unwrap_or_default();
+            let left = path.map(|path| left_in(&path, vm, disks.as_deref())).unwrap_or_default();
             let stale = left.into_iter().filter(|image| !used.contains(image.as_path()));
             let stale = stale.map(|image| image.to_string_lossy().into_owned());
             Ok((images.filter_map(local_image).collect(), stale.collect()))
@@ -174,20 +179,23 @@ pub(crate) fn allocated(image: &Image) -> Option<u64> {
     })
 }
 
-/// The images that files set aside in the folders of `path` name for `vm`, as far as they are there. Blocks.
-fn left_in(path: &Path, vm: VmId) -> Vec<PathBuf> {
+/// The images that the descriptions set aside below `path` name for `vm`, as far as they are there. If the VM's `disks`
+/// are known, only those: the image of a disk that was not replicated is its only copy. Blocks.
+fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let aside = |name: &str| name.strip_prefix(SET_ASIDE).is_some_and(|id| u128::from_str_radix(id, 16).is_ok());
-    let mut images = BTreeSet::new();
+    let mut images = retired_images(path, vm);
     for folder in entries(path).map(|entry| entry.path()).filter(|folder| folder.is_dir()) {
         let files = entries(&folder).filter(|entry| entry.file_name().to_str().is_some_and(aside));
-        images.extend(files.flat_map(|file| images_of(&folder, &file.path(), vm)).filter(|image| image.is_file()));
+        images.extend(files.flat_map(|file| images_of(&folder, &file.path(), vm)));
     }
-    images.into_iter().collect()
+    let came_along = |target: &str| disks.is_none_or(|disks| disks.iter().any(|disk| disk.target.as_str() == target));
+    let left = images.into_iter().filter(|(target, image)| came_along(target) && image.exists());
+    left.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The images that `file`, the description of a VM in `folder`, names, if it is of `vm`.
-fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<PathBuf> {
+/// The images that `file`, the description of a VM in `folder`, names by their targets, if it is of `vm`.
+fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     let small = fs::metadata(file).is_ok_and(|found| found.len() <= FILE_MAX);
     let text = small.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let Ok(table) = text.parse::<toml::Table>() else { return Vec::new() };
@@ -196,7 +204,8 @@ fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<PathBuf> {
         return Vec::new();
     }
     let disks = table.get("disk").and_then(toml::Value::as_array).into_iter().flatten();
-    disks.filter_map(|disk| Some(folder.join(disk.get("path")?.as_str()?))).collect()
+    let text = |disk: &toml::Value, key: &str| disk.get(key)?.as_str().map(str::to_owned);
+    disks.filter_map(|disk| Some((text(disk, "target")?, folder.join(text(disk, "path")?)))).collect()
 }
 
 #[cfg(test)]
@@ -227,7 +236,14 @@ mod tests {
         describe("elsewhere", &format!("vm.toml.{}", "0f".repeat(16)), other);
         describe("runs", "vm.toml", vm);
         describe("own", "vm.toml.backup", vm);
-        assert_eq!(left_in(root.path(), vm), [left], "only what is there, and what a failover set aside");
+        assert_eq!(
+            left_in(root.path(), vm, None),
+            std::slice::from_ref(&left),
+            "only what is there, and what a failover set aside"
+        );
+        let with =
+            |target: &str| left_in(root.path(), vm, Some(&[DiskSpec { target: target.parse().unwrap(), bytes: 1 }]));
+        assert_eq!([with("vda"), with("vdb")], [vec![left], vec![]], "a disk that did not come along is still needed");
     }
 
     #[test]

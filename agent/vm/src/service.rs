@@ -20,6 +20,8 @@ use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
+/// How often a guest is asked to shut down: one that is still starting does not notice its power button.
+pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 /// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
 #[async_trait]

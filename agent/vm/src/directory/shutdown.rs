@@ -9,6 +9,7 @@ use landfall_proto::seam::Clock;
 
 use super::group::Session;
 use super::process::{self, Processes};
+use crate::service::ASK_AGAIN;
 
 /// How long a guest may take.
 const SHUTDOWN: Duration = Duration::from_secs(120);
@@ -41,7 +42,13 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
             tracing::warn!(socket = %socket.display(), %error, "a guest cannot be asked to shut down");
             continue;
         }
+        let mut asked = clock.now();
         while members().iter().any(|member| member.pid == pid) && clock.now().since(began) < SHUTDOWN {
+            if clock.now().since(asked) >= ASK_AGAIN {
+                // It fails if QEMU ends at this moment.
+                drop(power_down(&socket));
+                asked = clock.now();
+            }
             std::thread::sleep(CHECK_INTERVAL);
         }
     }

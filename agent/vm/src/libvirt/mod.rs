@@ -20,6 +20,7 @@ mod marks;
 mod notes;
 mod off;
 pub mod replicas;
+mod retired;
 mod scratch;
 mod service;
 pub mod virsh;
@@ -29,4 +30,5 @@ mod tests;
 
 pub use guard::{GuardProgram, guard};
 pub use health::missing;
+pub use retired::retired_images;
 pub use service::{Libvirt, Options};

@@ -273,7 +273,7 @@ impl Replicas {
         let found = self.domains.find(vm).await?.filter(|found| found.role.is_none());
         let Some(found) = found else { return Ok(()) };
         self.domains.refuse_running(vm).await?;
-        let (file, xml) = (self.folder.join("retired").join(format!("{vm}.{id}.xml")), found.xml.clone());
+        let (file, xml) = (super::retired::file(&self.folder, vm, id), found.xml.clone());
         let stopped = self.hook.stopped_file(vm);
         blocking(move || {
             remove(&stopped)?;

@@ -23,13 +23,13 @@ use super::instants::Instants;
 use super::replicas::Replicas;
 use super::scratch::Scratch;
 use super::virsh::{CHANGE, Failure, Virsh};
-use super::{guest, health, notes};
+use super::{guest, health, notes, retired};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::directory::{Home, refuse_second};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
-    FreezeId, Frozen, Registration, SettingsView, StorageReport, Thawed, VmReport, VmRole, VmService,
+    ASK_AGAIN, FreezeId, Frozen, Registration, SettingsView, StorageReport, Thawed, VmReport, VmRole, VmService,
 };
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
@@ -157,7 +157,7 @@ impl Inner {
         let numbers = Numbers::open(&path, clock.wall())?;
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
         let virsh = Virsh::new(uri);
-        let replicas = Replicas::new(virsh.clone(), private.join("replicas"), networks);
+        let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS), networks);
         let host = Arc::new(Host { node, virsh, guard, scratch, numbers, private, domains, clock: clock.clone() });
         let catalog = Arc::new(Catalog::default());
         let instants = Arc::new(Instants::new(host.clone(), catalog.clone()));
@@ -346,11 +346,18 @@ impl VmService for Libvirt {
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         let (known, id) = (self.inner.catalog.get(vm)?, vm.to_string());
         self.inner.replicas.restart_when_unlocked(vm).await?;
-        if let Err(failure) = self.inner.change(vm, &["shutdown", &id, "--mode", "agent,acpi"]).await {
+        let ask = ["shutdown", &id, "--mode", "agent,acpi"];
+        if let Err(failure) = self.inner.change(vm, &ask).await {
             // One that ends at that very moment does not answer.
             return timeout(ENDING, self.inner.until_off(vm)).await.map_err(|_| failure.into());
         }
-        timeout(SHUTDOWN, self.inner.until_off(vm)).await.map_err(|_| {
+        let off = async {
+            while timeout(ASK_AGAIN, self.inner.until_off(vm)).await.is_err() {
+                // It fails if the guest ends at this moment.
+                drop(self.inner.change(vm, &ask).await);
+            }
+        };
+        timeout(SHUTDOWN, off).await.map_err(|_| {
             let message = format!("VM {} did not shut down within {} s", known.domain.name, SHUTDOWN.as_secs());
             Refusal::new(Class::Failed, "vm_does_not_stop", message)
                 .field("vm")

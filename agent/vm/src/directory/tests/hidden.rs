@@ -52,7 +52,7 @@ async fn another_folder_at_the_vm_path_ends_nothing_starts_nothing_and_gets_noth
     assert_eq!(alive_in(&below.join("one")), pids, "nor does it end where there is nothing at all");
     fs::rename(&below, &path).unwrap();
     report(&service, 1, "all is well again", |vm| vm.fault.is_none() && vm.state == VmState::Running).await;
-    service.probe().await.unwrap();
+    until("the scan that has found that ends", async || service.probe().await.ok()).await;
     assert_eq!(alive_in(&path.join("one")), pids);
     fs::remove_dir_all(path.join("one")).unwrap();
     until("a folder that is removed ends its VM", async || alive_in(&path.join("one")).is_empty().then_some(())).await;
