@@ -63,7 +63,8 @@ fi
 
 hostname "$name"
 ip link set lo up
-ip link add br0 type bridge
+# Without an address of its own a bridge takes the lowest of its ports', and the host is cut off when a guest changes that.
+ip link add br0 address "$(printf '02:77:00:00:00:%02x' "$number")" type bridge
 ip link add up0 type veth peer name "$name" netns "$lan"
 ip link set up0 master br0 up
 ip link set br0 up
