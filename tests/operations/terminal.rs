@@ -5,7 +5,10 @@ use std::process::{Child, Command, Stdio};
 
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, goes_on, guests, paired, quick, runs, workload};
+use crate::stage::{
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, authorize, enable, goes_on, guests, is, paired, quick, replicated,
+    runs, workload,
+};
 
 fn terminal(node: &Node, line: &str) -> Child {
     let mut script = Command::new("script");
@@ -90,4 +93,40 @@ fn at_night_every_message_names_the_command_and_its_site() {
     all_name_it(r1, &["failover planned VM", "vm start VM"]);
     assert!(typed(r1, &command, "): ", "yes\n").contains("not 'yes'") && guests(r1) == 0);
     assert!(typed(r1, &command, "): ", &format!("{WORK}\n")).contains("has written after") && guests(r1) == 1);
+}
+
+#[test]
+fn each_step_of_the_way_home_names_the_next_one() {
+    let (r, p, _) = replicated(&["r1"]);
+    let (r1, p1) = (r.first(), p.first());
+    authorize(p1, R_CAP);
+    let named = |shown: &str, verb: &str| {
+        let command = shown
+            .split('`')
+            .find_map(|part| part.strip_prefix("landfall ").filter(|line| line.contains(verb) && line.contains(WORK)));
+        command.unwrap_or_else(|| panic!("no `{verb}` in: {shown}")).to_owned()
+    };
+    let confirmed = |node: &Node, line: &str| typed(node, line, "): ", &format!("{WORK}\n"));
+
+    // Only the agent is lost: the old copy runs on, and somebody has to choose.
+    p1.kill_agent();
+    let started = confirmed(r1, &format!("failover unplanned {WORK} --wait"));
+    assert!(shows(r1, "status").contains("0 received, 0 not replicated, 1 failed over"));
+    let completed = shows(r1, &named(&started, "complete"));
+    p1.start();
+    p1.wait_ready();
+    at_step(p1, "branched");
+    let resolved = confirmed(p1, &named(&shows(p1, "status"), "--keep there"));
+    assert_eq!(named(&resolved, "reverse"), named(&completed, "reverse"));
+    assert!(shows(r1, &named(&completed, "reverse")).contains("is protected again once"));
+    is(p1, "replica");
+    goes_on(p1);
+
+    let left = confirmed(r1, &format!("failover planned {WORK} --wait"));
+    assert!(left.contains(&format!("({P_CAP})")));
+    at_step(p1, "running");
+    assert_eq!(named(&shows(p1, "vm list"), "reverse"), named(&left, "reverse"));
+    shows(p1, &named(&left, "reverse"));
+    is(p1, "primary");
+    assert_eq!((guests(p1), guests(r1)), (1, 0));
 }

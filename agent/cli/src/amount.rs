@@ -120,7 +120,9 @@ pub(super) fn seconds(count: u64) -> String {
 
 /// How far a first copy is.
 pub(super) fn progress(CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
+    // The rate of the first second says nothing: it would make hours of seconds.
     let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
+    let left = left.filter(|_| done_bytes > bytes_per_second);
     let left = left.map(|left| format!(", about {} left", seconds(left))).unwrap_or_default();
     format!("first copy: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
 }

@@ -84,6 +84,13 @@ impl Facts {
         self
     }
 
+    /// Leaves the facts without a value to scripts and `--wide`.
+    #[must_use]
+    pub(super) fn known_only(mut self, style: &Style) -> Self {
+        self.facts.retain(|(_, value)| style.width.is_none() || value != "-");
+        self
+    }
+
     /// The facts as text.
     pub(super) fn text(&self, style: &Style) -> String {
         let width = self.facts.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);

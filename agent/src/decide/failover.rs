@@ -122,14 +122,9 @@ pub fn at_branch(vm: VmId, rival: Option<&Rival>, verdict: Verdict) -> Verdict {
     let Some(rival) = rival else { return verdict };
     let mut reasons = Reasons::of(vm);
     let why = match rival.keep {
-        None => format!("and you must choose which one to keep: {CHOICE}"),
-        Some(Side::Here) => "which is being set aside".to_owned(),
-        Some(Side::There) => {
-            format!(
-                "which is kept: to replicate it back, run there `landfall failover complete {vm}`, then `landfall \
-                 failover reverse {vm}`"
-            )
-        }
+        None => "and you must choose which one to keep",
+        Some(Side::Here) => "which is being set aside",
+        Some(Side::There) => "which is kept",
     };
     let message = format!("{} runs a branch of it since a failover, {why}", rival.from);
     reasons.critical("branched", message, format!("landfall failover status {vm}"));
@@ -264,11 +259,9 @@ mod tests {
         for verdict in branches.iter().chain(&unknown) {
             assert_eq!(verdict.details[0].command, format!("landfall failover status {vm}"));
         }
-        for verdict in [&branches[0], &unknown[0], &unknown[1]] {
+        for verdict in &unknown {
             assert!(verdict.details[0].message.contains("`--keep here` or `--keep there`"), "{verdict:?}");
         }
-        let reversed = format!("run there `landfall failover complete {vm}`, then `landfall failover reverse {vm}`");
-        assert!(branches[2].details[0].message.contains(&reversed), "{branches:?}");
     }
 
     #[test]

@@ -1,11 +1,12 @@
-//! What people read when a VM's host or site is lost: the one command that brings it up, and where to give it.
+//! What people read when a VM's host or site is lost: the one command that brings it up, then each next one of the way
+//! home, and where to give it.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::Replica;
+use landfall_proto::model::{DepartureState, PromotionState, Replica, Side};
 use landfall_store::state::State;
 
 use super::reason::{Reasons, Verdict};
@@ -15,8 +16,8 @@ pub const PRIMARY_SILENT: &str = "primary_silent";
 /// The same, about that cluster.
 pub const PEER_SILENT: &str = "peer_silent";
 
-/// The command, with the VM's name if that is one plain word of a shell and no other VM's.
-fn command(state: &State, vm: VmId) -> String {
+/// The VM in a command: its name if that is one plain word of a shell and no other VM's.
+fn word(state: &State, vm: VmId) -> String {
     let all = || state.replicas.values().map(|one| &one.vm).chain(state.primaries.values().map(|one| &one.vm));
     let is_plain = |name: &&str| {
         !name.starts_with('-')
@@ -24,7 +25,45 @@ fn command(state: &State, vm: VmId) -> String {
             && all().all(|other| other.id == vm || other.name.as_str() != *name)
     };
     let name = all().find(|one| one.id == vm).map(|one| one.name.as_str()).filter(is_plain);
-    format!("landfall failover unplanned {} --wait", name.map_or_else(|| vm.to_string(), str::to_owned))
+    name.map_or_else(|| vm.to_string(), str::to_owned)
+}
+
+fn command(state: &State, vm: VmId) -> String {
+    format!("landfall failover unplanned {} --wait", word(state, vm))
+}
+
+/// What comes next for a VM that is failed over, as docs/failover.md has it; `None` where nobody has to do anything.
+fn next_step(state: &State, vm: VmId) -> Option<String> {
+    let run = |verb: &str, flags: &str| format!("`landfall failover {verb} {}{flags}`", word(state, vm));
+    let (complete, reverse) = (|| run("complete", ""), || run("reverse", " --wait"));
+    if let Some(rival) = state.rivals.get(&vm) {
+        let keep = |side: &str| run("resolve", &format!(" --keep {side} --wait"));
+        return match rival.keep {
+            None => Some(format!(
+                "to keep what the VM has written at {} since the failover: {}; to keep this site's old copy instead: {}",
+                rival.from,
+                keep("there"),
+                keep("here")
+            )),
+            Some(Side::There) => {
+                Some(format!("protect it again at the other site ({}): {}, then {}", rival.from, complete(), reverse()))
+            }
+            Some(Side::Here) => None,
+        };
+    }
+    if let Some(departure) = state.departures.get(&vm) {
+        let to = &state.primaries.get(&vm).filter(|_| matches!(departure.state, DepartureState::Departed(_)))?.to;
+        return Some(format!("protect it again at the other site ({to}): {}", reverse()));
+    }
+    let (promotion, from) = (state.promotions.get(&vm)?, &state.replicas.get(&vm)?.primary);
+    match promotion.state {
+        PromotionState::Running if promotion.order.is_none() => {
+            Some(format!("once you have seen that it works, make that final at this site: {}", complete()))
+        }
+        PromotionState::Running => Some(format!("protect it again at this site: {}", reverse())),
+        PromotionState::Completed => Some(format!("once {from} answers, protect it again at this site: {}", reverse())),
+        PromotionState::Withdrawing | PromotionState::Reversing | PromotionState::Abandoning => None,
+    }
 }
 
 /// What to do if the VM is down where it ran; `None` if it has no replica, or is failed over already.
@@ -40,9 +79,14 @@ pub fn remedy(state: &State, vm: VmId) -> Option<String> {
     Some(format!("if the VM is down, bring it up on any node of {site}: `{}`", command(state, vm)))
 }
 
+/// `verdict` with what to do: the reasons with one of `codes` say that the VM may be down.
 fn with_remedy(state: &State, vm: VmId, codes: &[&str], mut verdict: Verdict) -> Verdict {
-    for detail in verdict.details.iter_mut().filter(|detail| codes.contains(&detail.code.as_str())) {
-        detail.remedy = remedy(state, vm);
+    for detail in &mut verdict.details {
+        match detail.code.as_str() {
+            "failed_over" | "branched" => detail.remedy = next_step(state, vm),
+            code if codes.contains(&code) => detail.remedy = remedy(state, vm),
+            _ => {}
+        }
     }
     verdict
 }
@@ -62,7 +106,7 @@ pub fn at_replica(
 ) -> Verdict {
     let vm = replica.vm.id;
     let Some(lost) = lost.filter(|_| replica.stopped.is_none() && !state.promotions.contains(&vm)) else {
-        return verdict;
+        return with_remedy(state, vm, &[], verdict);
     };
     let mut reasons = Reasons::from(vm, verdict.details);
     if let Some(since) = silent {

@@ -166,7 +166,7 @@ pub(crate) struct Confirmation {
     name: Option<String>,
 }
 
-/// ToText instead of the time of verification. The content was compared with its root when it was received, which `vm
+/// Shown instead of the time of verification. The content was compared with its root when it was received, which `vm
 /// show` calls verified, but it was not read from the disk since.
 const UNVERIFIED: &str = "unverified: not read from disk since it was received";
 /// How long images may take to be made and a VM to start: 15 minutes.
@@ -175,6 +175,8 @@ const RUN_WAIT_SECONDS: u64 = 900;
 const PLANNED_WAIT_SECONDS: u64 = 3600;
 /// How long a VM may take to stop.
 const STOP_WAIT_SECONDS: u64 = 60;
+/// How long a branch may take to end: its guest has two minutes to shut down.
+const RESOLVE_WAIT_SECONDS: u64 = 180;
 
 fn plain(action: FailoverAction) -> FailoverRequest {
     FailoverRequest {
@@ -228,7 +230,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, request, "waiting for the other cluster to make the replica")
         }
         Verb::Resolve { vm, keep, sure, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.or(STOP_WAIT_SECONDS), sure);
+            let (wait_seconds, Confirmation { yes, name }) = (waiting.or(RESOLVE_WAIT_SECONDS), sure);
             let keep = Some(keep);
             let request = FailoverRequest { keep, yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Resolve) };
             (vm, request, "waiting for the other branch to end")
@@ -243,13 +245,37 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         }
         Verb::Status { vm } => {
             session.read::<FailoverStatus>(&route(&["vms", &vm.to_string(), "failover"])).await?;
+            say_what_is_next(&vm, None, session).await;
             return stale_disks(&vm, session).await;
         }
     };
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let request = confirmed(request, &path, session).await?;
     let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, doing).await?;
-    if request.dry_run { session.print::<FailoverPlan>(&answer) } else { session.print::<FailoverStatus>(&answer) }
+    if request.dry_run {
+        return session.print::<FailoverPlan>(&answer);
+    }
+    session.print::<FailoverStatus>(&answer)?;
+    say_what_is_next(&vm, Some(request.action), session).await;
+    Ok(())
+}
+
+/// Tells a person at a terminal how the VM stands after a step, and what to type next.
+async fn say_what_is_next(vm: &VmSelector, done: Option<FailoverAction>, session: &mut Session<'_>) {
+    if !session.prints_tables() || session.console().style.zone.is_none() {
+        return;
+    }
+    // The step itself has succeeded: without the VM's details nothing is added.
+    let Ok(VmDetail { status, .. }) = session.fetch(&route(&["vms", &vm.to_string()])).await else { return };
+    let on_its_way = status.health_details.iter().filter(|reason| matches!(&*reason.code, "failed_over" | "branched"));
+    let next = match (on_its_way.filter_map(|reason| reason.remedy.as_ref()).next(), done) {
+        (Some(remedy), _) => format!("{} is not protected now. Next: {remedy}", status.name),
+        (None, Some(FailoverAction::Reverse)) => {
+            format!("{} is protected again once `landfall vm list` says `replicating`.", status.name)
+        }
+        (None, _) => return,
+    };
+    session.console().hint(&printable(&next));
 }
 
 /// Shows a person what a step that needs a confirmation would do, and asks for the VM's name.
@@ -326,7 +352,8 @@ impl ToText for FailoverStatus {
                 .fact("runs as", or_dash(self.run_vm))
                 .fact("parent", or_dash(self.parent.as_ref()))
                 .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
-                .each("branch kept", &self.branches);
+                .each("branch kept", &self.branches)
+                .known_only(style);
         match &self.fault {
             Some(fault) => text.fact("fault", &fault.message).each("remedy", &fault.remedy).text(style),
             None => text.text(style),

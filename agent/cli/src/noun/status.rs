@@ -61,13 +61,11 @@ impl ToText for Whole {
             .iter()
             .map(|peer| format!("{}{}", peer.cluster, if peer.silent_since.is_some() { " (silent)" } else { "" }))
             .collect();
-        let idle = vms.iter().filter(|vm| vm.state == ReplicationState::Disabled).count();
-        let replicas = vms.iter().filter(|vm| vm.role != VmRole::Primary).count();
         let facts = Facts::default()
             .fact("site", format!("{} ({}), asked at {}", cluster.cluster, cluster.cap, cluster.node))
             .fact("nodes", format!("{} of {all} up{}; {quorum}", all - away.len(), away.concat()))
             .fact("peers", joined(&peers))
-            .fact("VMs", format!("{} sent, {replicas} received, {idle} not replicated", vms.len() - idle - replicas))
+            .fact("VMs", counted(vms))
             .fact("exposure", self.exposure());
         let Some((first, more)) = doctor.shown().split_first() else {
             return facts.fact("to do", "nothing").text(style);
@@ -78,6 +76,22 @@ impl ToText for Whole {
             .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))
             .text(style)
     }
+}
+
+/// How many VMs there are of each kind. One that is failed over is neither sent nor received.
+fn counted(vms: &[VmStatus]) -> String {
+    use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
+    let (mut sent, mut received, mut idle, mut failed_over) = (0, 0, 0, 0);
+    for vm in vms {
+        match vm.state {
+            Disabled => idle += 1,
+            PreparedForFailover | FailedOverWaitingCompletion | FailedOver => failed_over += 1,
+            _ if vm.role == VmRole::Primary => sent += 1,
+            _ => received += 1,
+        }
+    }
+    let more = if failed_over > 0 { format!(", {failed_over} failed over") } else { String::new() };
+    format!("{sent} sent, {received} received, {idle} not replicated{more}")
 }
 
 pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ended> {
