@@ -32,7 +32,7 @@ const CERTIFICATE_SOON: Duration = Duration::from_secs(3 * 24 * 3600);
 const CERTIFICATE_NOW: Duration = Duration::from_secs(24 * 3600);
 /// A peer's list that is older was missed twice: lists are exchanged hourly.
 const LIST_LATE: Duration = Duration::from_secs(2 * 3600 + 60);
-/// Room that replicas need beside what they have, in hundredths of their disks: for logs, change sets and points.
+/// Room that replicas need beside what they have, in hundredths of that: for logs, change sets and points.
 const ROOM_PERCENT: u128 = 10;
 /// A path on which packets stay smaller costs throughput: plain Ethernet carries 1452 bytes of QUIC, common tunnels
 /// 1350.

@@ -87,6 +87,12 @@ impl PlacementRequest {
     }
 }
 
+/// What a replica's disks hold; their whole size where that is not known.
+pub(crate) fn held_bytes(replica: &Replica) -> u64 {
+    let (bytes, allocated) = size(replica);
+    allocated.map_or(bytes, |held| held.min(bytes))
+}
+
 /// The bytes of a replica's disks, and what it takes of them as far as is known.
 fn size(replica: &Replica) -> (u64, Option<u64>) {
     let bytes = replica.vm.disks.iter().fold(0_u64, |sum, disk| sum.saturating_add(disk.bytes));
@@ -363,6 +369,7 @@ mod tests {
         let mut thin = Replica { acknowledged: false, allocated: Since(Some(1 << 30)), ..replica(2, here) };
         thin.vm.disks[0].bytes = 1 << 40;
         assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 100);
+        assert_eq!([&thin, &filling].map(held_bytes), [1 << 30, 10]);
         assert_eq!(promised(&Replica { acknowledged: false, ..replica(2, other) }), 0);
         assert_eq!(promised(&Replica { storage: "fast".parse().unwrap(), ..filling.clone() }), 0);
         assert_eq!(promised(&Replica { seeding: Some(here), ..replica(2, other) }), 10);

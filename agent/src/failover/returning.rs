@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::ControlRequest;
-use landfall_proto::model::{FailoverStep, Replica, Return};
+use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
 use crate::membership::peers;
+use crate::replicas::files::allocated;
 use crate::send::capture::{blocking, image_of};
 use crate::send::record::Record;
 use landfall_api::events::Happening;
@@ -52,6 +54,7 @@ impl Failover {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 return Err(Refusal::new(Class::Failed, "still_running", "the VM has just been stopped"));
             }
+            self.commit_room(&replica, report.images.clone()).await?;
             guard = self.make_point(guard, &replica, back, report.images).await?;
             let set_aside = service.retire(vm, back.id);
             timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("set a VM aside")))?;
@@ -82,6 +85,17 @@ impl Failover {
             drop(peers::first_answer(&self.node, peer, &ControlRequest::Resumed(vm)).await);
         }
         Ok(())
+    }
+
+    /// Commits what `images` take. Until then the whole size of thin disks counts as needed, and the storage as full.
+    async fn commit_room(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
+        if self.node.state().level < Level(2) || replica.allocated.0.is_some() {
+            return Ok(());
+        }
+        let (vm, epoch, disks) = (replica.vm.id, replica.epoch, replica.vm.disks.clone());
+        let held = move |disk: &DiskSpec| Ok(allocated(image_of(&images, disk)?).unwrap_or(disk.bytes));
+        let bytes = blocking(move || disks.iter().map(held).sum()).await?;
+        self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
     }
 
     async fn make_point(

@@ -184,8 +184,8 @@ fn node_fact(state: &State, candidate: Candidate, live: impl Fn(&MemberId) -> bo
             .values()
             .filter(|replica| replica.storage == room.name)
             .filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member))
-            .flat_map(|replica| &replica.vm.disks)
-            .fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
+            .map(crate::decide::placement::held_bytes)
+            .fold(0, u64::saturating_add),
         name: room.name,
         free: room.free_bytes,
         promised: room.promised_bytes,

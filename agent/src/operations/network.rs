@@ -137,7 +137,7 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
             (AddressSource::Unknown, told)
         }
         Origin::Unknown => {
-            let told = "the primary's vm.toml gives no addresses: the guest keeps its own, or requests some";
+            let told = "the addresses at the primary are not known: the guest keeps its own, or requests some";
             (AddressSource::Unknown, told.to_owned())
         }
     };
