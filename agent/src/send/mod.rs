@@ -234,11 +234,7 @@ impl Sender {
             }
             let mut jitter = [0];
             self.node.outside.random.fill(&mut jitter);
-            let how = match trouble {
-                Trouble::NoNode(_) => Failure::NoNode,
-                Trouble::Here(_) => Failure::Here,
-                _ => Failure::AtNode,
-            };
+            let how = trouble.failure();
             line.silent = line.at.as_ref().map(|at| at.epoch).filter(|_| how == Failure::NoNode);
             let again = cycle::again(failures, how, jitter[0]);
             // Whoever says that it is paused is the one that receives it.

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::parcel::Parcel;
+use crate::decide::cycle::Failure;
 use crate::send::limits::Pace;
 use crate::send::places::Place;
 use crate::send::tally::Tally;
@@ -66,6 +67,15 @@ impl Trouble {
     /// Whether the other node did not answer, or the connection broke.
     pub fn is_of_network(&self) -> bool {
         matches!(self, Self::NoNode(_) | Self::Lost(_))
+    }
+
+    /// Where the try failed.
+    pub(super) fn failure(&self) -> Failure {
+        match self {
+            Self::NoNode(_) => Failure::NoNode,
+            Self::Here(_) => Failure::Here,
+            _ => Failure::AtNode,
+        }
     }
 
     /// The trouble as it is shown.
