@@ -81,15 +81,19 @@ fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     authorize(p1, R_CAP);
+    let newest = || r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap().clone();
+    let before = newest();
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
-    let left = r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap().clone();
+    let left = newest();
     failover(r1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(p1, "replica");
     goes_on(p1);
     let oldest = p1.cli(["point", "list", WORK])[0].clone();
-    assert_eq!((&oldest["root"], &oldest["taken_at"]), (&left["root"], &left["taken_at"]));
-    assert!(left["taken_at"].is_string(), "{left}");
+    assert_eq!(oldest["root"], left["root"]);
+    // The last points of a VM that is off have the same content, and its sender may not know the very last one.
+    let times = [&before, &oldest, &left].map(|point| point["taken_at"].as_str().unwrap());
+    assert!(times.is_sorted(), "{times:?}");
 }
 
 #[test]

@@ -190,7 +190,7 @@ fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
         images.extend(files.flat_map(|file| images_of(&folder, &file.path(), vm)));
     }
     let came_along = |target: &str| disks.is_none_or(|disks| disks.iter().any(|disk| disk.target.as_str() == target));
-    let left = images.into_iter().filter(|(target, image)| came_along(target) && image.exists());
+    let left = images.into_iter().filter(|(target, image)| came_along(target) && image.is_file());
     left.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
 }
 

@@ -18,15 +18,42 @@ pub(super) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
     replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
 }
 
-/// The images that `vm` had for itself when it was set aside by the service of `vm_path`, by their targets. Blocks.
+/// The image files that `vm` had for itself when the service of `vm_path` set it aside, by their targets. Blocks.
 pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     let (folder, prefix) = (vm_path.join(PRIVATE).join(REPLICAS).join(RETIRED), format!("{vm}."));
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     let own = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
-    let domains = own.filter_map(|file| Domain::parse(&fs::read_to_string(file.path()).ok()?).ok());
+    own.filter_map(|file| images_of(&file.path())).flatten().collect()
+}
+
+/// An image that was written after `description` is in use again, perhaps on another node or below a snapshot.
+fn images_of(description: &Path) -> Option<Vec<(String, PathBuf)>> {
+    let written = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
+    let (domain, retired) = (Domain::parse(&fs::read_to_string(description).ok()?).ok()?, written(description)?);
     let image = |Disk { target, source, shareable, read_only, .. }| match source {
-        Source::File(path) | Source::Block(path) if !shareable && !read_only => Some((target, path)),
+        Source::File(path) if !shareable && !read_only && written(&path)? <= retired => Some((target, path)),
         _ => None,
     };
-    domains.flat_map(|domain| domain.disks).filter_map(image).collect()
+    Some(domain.disks.into_iter().filter_map(image).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::super::domain::tests::{EXAMPLE, parse};
+    use super::*;
+
+    #[test]
+    fn an_image_is_left_behind_until_somebody_writes_it_again() {
+        let (root, vm) = (tempfile::tempdir().unwrap(), parse(EXAMPLE).id);
+        let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE).join(REPLICAS));
+        let (image, description) = (fs::File::create(&path).unwrap(), file(&description, vm, PromotionId(1)));
+        fs::create_dir_all(description.parent().unwrap()).unwrap();
+        fs::write(description, EXAMPLE.replace("/vms/a&apos;b, c.qcow2", path.to_str().unwrap())).unwrap();
+        assert_eq!(retired_images(root.path(), vm), [("vda".to_owned(), path)]);
+        assert_eq!(retired_images(root.path(), VmId(uuid::Uuid::nil())), []);
+        image.set_modified(SystemTime::now() + Duration::from_secs(1)).unwrap();
+        assert_eq!(retired_images(root.path(), vm), []);
+    }
 }
