@@ -60,6 +60,13 @@ pub(super) async fn prepare_reverse(
                 .into_iter()
                 .map(|blocker| Refusal { message: format!("at {}: {}", replica.primary, blocker.message), ..blocker }),
         ),
+        Err(refusal) if refusal.code == "peer_unreachable" => {
+            let message = format!("{} does not answer", replica.primary);
+            blockers.push(Refusal { message, ..refusal }.remedy(format!(
+                "repeat this once that site is back; the VM runs on meanwhile. If it is gone for good: `landfall \
+                 failover complete {vm}`, then `landfall vm disable {vm}`"
+            )));
+        }
         Err(refusal) => blockers.push(refusal),
     }
 }
