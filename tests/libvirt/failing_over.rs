@@ -111,7 +111,8 @@ fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
     let (r, p) = clusters(&site);
     replicated(&r, &p);
 
-    home.virsh(&["destroy", MAIL]);
+    // A VM that has crashed is handed over as it is.
+    home.kill_qemu(MAIL);
     let trap = Trap::set(away, "define");
     p.first().cli(["failover", "planned", MAIL, "--yes"]);
     let trap = trap.sprung();

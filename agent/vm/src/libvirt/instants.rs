@@ -16,6 +16,8 @@ use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::job::{Begun, Job};
 use super::off::{Off, Untouched};
+use super::replicas::is_locked;
+use super::retired::REPLICAS;
 use super::scratch::CHECK_EVERY;
 use super::virsh::{ASK, CHANGE, Failure};
 use crate::directory::HOLD_MAX;
@@ -168,7 +170,9 @@ impl Instants {
             (Held::Job(Box::new(job)), instant, least)
         } else {
             // What a guest had in its memory is not on its disks.
-            let at_rest = !["(saved)", "(crashed)"].iter().any(|reason| seen.state.ends_with(reason));
+            // One that has crashed and is locked stays as it is, and a planned failover waits for such a point.
+            let crashed = seen.state.ends_with("(crashed)") && !is_locked(&host.private.join(REPLICAS), vm);
+            let at_rest = !crashed && !seen.state.ends_with("(saved)");
             let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
             let images = found.iter().map(|found| found.image.clone()).collect();
             let (off, mut views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;

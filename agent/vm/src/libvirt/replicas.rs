@@ -51,6 +51,8 @@ use crate::aside::blocking;
 use crate::instant::Note;
 use crate::service::{Registration, Run, VmRole};
 
+/// The folder of the locks, within that of the service.
+const LOCKS: &str = "locked";
 /// How long a failed-over VM may take to shut down before it is switched off: its caller waits for 30 s.
 const SHUTDOWN: Duration = Duration::from_secs(15);
 /// How often it is asked whether it is off.
@@ -85,7 +87,7 @@ impl Replicas {
     pub fn rooted(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>, root: PathBuf) -> Self {
         Self {
             domains: Domains { virsh, folder: folder.join("descriptions") },
-            hook: Hook::new(&root, folder.join("locked")),
+            hook: Hook::new(&root, folder.join(LOCKS)),
             folder,
             networks,
             root,
@@ -400,6 +402,11 @@ impl Replicas {
     async fn usual(&self) -> Result<&Host, Refusal> {
         self.usual.get_or_try_init(|| self.host()).await
     }
+}
+
+/// Whether `vm` is locked by the service whose folder of replicas is `folder`.
+pub(super) fn is_locked(folder: &Path, vm: VmId) -> bool {
+    Hook::new(Path::new("/"), folder.join(LOCKS)).is_locked(vm)
 }
 
 #[cfg(test)]
