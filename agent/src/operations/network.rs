@@ -171,6 +171,22 @@ pub fn told(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
     (steps, warnings)
 }
 
+/// What the plan of a VM's way home says of the adapters that were given addresses at this site.
+pub fn way_home(state: &State, vm: VmId) -> Option<String> {
+    let primary = state.primaries.get(&vm).filter(|_| !state.homes.contains(&vm))?;
+    let given =
+        primary.vm.adapters.iter().filter(|adapter| state.addresses_of(vm).any(|(name, _)| name == adapter.name));
+    let given: Vec<String> = given.map(|adapter| quoted(&adapter.name)).collect();
+    (!given.is_empty()).then(|| {
+        format!(
+            "adapter {} has an address of this site. At {} it gets what `landfall network set` has given it there, or \
+             else what it had before; if Landfall does not know that, the guest's own cloud-init seed or DHCP decides",
+            given.join(", "),
+            primary.to
+        )
+    })
+}
+
 /// Every rule, by peer.
 pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
     let state = node.state();

@@ -15,7 +15,7 @@ use crate::node::Node;
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
-async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
+pub(super) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
     let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
         let notes = if member.id == node.me {

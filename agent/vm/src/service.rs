@@ -38,6 +38,12 @@ pub trait VmService: Send + Sync + 'static {
     /// Registers the replica of a VM: present, with its adapters, not startable. Repeating it updates it.
     async fn register(&self, registration: &Registration) -> Result<(), Refusal>;
 
+    /// [`VmService::register`] for what a failover starts, on the terms of this site.
+    async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        let _ = terms;
+        self.register(registration).await
+    }
+
     /// Forgets a replica that was registered here; its files stay. No error where there is none.
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal>;
 
@@ -76,6 +82,12 @@ pub trait VmService: Send + Sync + 'static {
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let _ = (vm, command);
         Ok(())
+    }
+
+    /// [`VmService::can_run`] on the terms of this site.
+    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
+        let _ = terms;
+        self.can_run(vm, command).await
     }
 
     /// Takes over what the images of a replicated VM were when their replication began; an empty list ends that. An image
@@ -177,6 +189,21 @@ pub struct Registration {
     /// What makes it startable: a failover. `None` for a replica that only receives.
     #[serde(default)]
     pub run: Option<Run>,
+}
+
+/// How much of another site's description of a VM counts here.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Terms {
+    /// The site that sends the VM.
+    pub primary: Option<Fqdn>,
+    /// Whether that site may name paths, programs and devices of this host.
+    pub trusted: bool,
+    /// The definition that the VM had when it left, if this site is its home.
+    pub retired: Option<String>,
+    /// Whether it left from this very node, so that the devices in that definition are here.
+    pub left_from_here: bool,
 }
 
 /// What a failover starts. Nothing of it is started by being found: only [`VmService::start`] does.

@@ -13,7 +13,8 @@ use super::http::Socket;
 use super::wire;
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
-    FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Thawed, VmReport, VmService,
+    FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
+    VmService,
 };
 
 /// How long answers from memory may take.
@@ -73,6 +74,11 @@ impl VmService for Remote {
         self.socket.call(Method::PUT, wire::VMS, Some(registration), RUN_WAIT).await
     }
 
+    async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        let body = wire::RegisterBody { registration: registration.clone(), terms: terms.clone() };
+        self.socket.call(Method::PUT, wire::VMS, Some(&body), RUN_WAIT).await
+    }
+
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NOTHING, RUN_WAIT).await
     }
@@ -84,6 +90,14 @@ impl VmService for Remote {
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         match self.socket.call(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), LOOK_WAIT).await {
             Err(refusal) if is_older(&refusal) => Ok(()),
+            answer => answer,
+        }
+    }
+
+    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
+        let body = wire::RehearseBody { command: command.to_vec(), terms: terms.clone() };
+        match self.socket.call(Method::POST, &vm_route(wire::REHEARSE, vm), Some(&body), WRITE_WAIT).await {
+            Err(refusal) if is_older(&refusal) => self.can_run(vm, command).await,
             answer => answer,
         }
     }

@@ -25,7 +25,9 @@ use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::wire::{self, ErrorBody, FreezeBody, InstantBody, NoteList, StorageList, ThawBody, VmList};
+use super::wire::{
+    self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, RehearseBody, StorageList, ThawBody, VmList,
+};
 use crate::instant::{Abilities, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
 
@@ -74,6 +76,7 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::START, post(start))
         .route(wire::STOP, post(stop))
         .route(wire::CAN_RUN, post(can_run))
+        .route(wire::REHEARSE, post(rehearse))
         .route(wire::FORMATS, put(retain_formats))
         .route(wire::SHUTDOWN, post(shut_down))
         .route(wire::MARKS, delete(forget_marks))
@@ -129,7 +132,7 @@ async fn list(State(service): Service) -> Answer<VmList> {
 
 async fn register(State(service): Service, bytes: Bytes) -> Answer<()> {
     match body(&bytes) {
-        Ok(registration) => Answer(service.register(&registration).await),
+        Ok(RegisterBody { registration, terms }) => Answer(service.register_with(&registration, &terms).await),
         Err(refusal) => Answer(Err(refusal)),
     }
 }
@@ -152,6 +155,13 @@ async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: B
     let wanted = vm.parse().and_then(|vm| Ok((vm, body::<Vec<String>>(&bytes)?)));
     match wanted {
         Ok((vm, command)) => Answer(service.can_run(vm, &command).await),
+        Err(refusal) => Answer(Err(refusal)),
+    }
+}
+
+async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
+    match vm.parse().and_then(|vm| Ok((vm, body(&bytes)?))) {
+        Ok((vm, RehearseBody { command, terms })) => Answer(service.can_run_with(vm, &command, &terms).await),
         Err(refusal) => Answer(Err(refusal)),
     }
 }

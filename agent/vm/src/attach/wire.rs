@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::instant::{Asked, Mark, Note};
-use crate::service::{SettingsView, StorageReport, VmReport};
+use crate::service::{Registration, SettingsView, StorageReport, Terms, VmReport};
 
 /// The agent: server-sent events of the settings; `?from=REV` continues after a revision, without it the whole view
 /// comes first.
@@ -22,7 +22,7 @@ pub const STATUS: &str = "/v1/vm-service/status";
 
 /// The VM service: POST, no body either way.
 pub const PROBE: &str = "/v1/probe";
-/// The VM service: GET gives [`VmList`], PUT takes a [`Registration`](crate::service::Registration).
+/// The VM service: GET gives [`VmList`], PUT takes a [`RegisterBody`].
 pub const VMS: &str = "/v1/vms";
 /// The VM service: DELETE unregisters a replica.
 pub const VM: &str = "/v1/vms/{vm}";
@@ -30,6 +30,8 @@ pub const VM: &str = "/v1/vms/{vm}";
 pub const START: &str = "/v1/vms/{vm}/start";
 /// The VM service: POST of the program and its arguments, a list of texts. An older one lacks the route.
 pub const CAN_RUN: &str = "/v1/vms/{vm}/can-run";
+/// The VM service: POST of a [`RehearseBody`]. An older one lacks the route.
+pub const REHEARSE: &str = "/v1/vms/{vm}/rehearse";
 /// The VM service: POST.
 pub const STOP: &str = "/v1/vms/{vm}/stop";
 /// The VM service: PUT keeps the VM from being started, DELETE gives it free.
@@ -148,6 +150,26 @@ pub struct VmList {
 pub struct StorageList {
     /// The locations.
     pub storage: Vec<StorageReport>,
+}
+
+/// A registration. An older service ignores the terms.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegisterBody {
+    /// What is to be registered.
+    #[serde(flatten)]
+    pub registration: Registration,
+    /// The terms of this site.
+    #[serde(default)]
+    pub terms: Terms,
+}
+
+/// The question whether a VM could run here.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RehearseBody {
+    /// Its program and arguments.
+    pub command: Vec<String>,
+    /// The terms of this site.
+    pub terms: Terms,
 }
 
 /// For how long an instant is wanted.

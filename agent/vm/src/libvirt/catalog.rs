@@ -36,8 +36,8 @@ pub(super) struct Entry {
     pub run: u64,
     /// What was found of its disks.
     pub images: Vec<Result<DiskImage, Refusal>>,
-    /// What it is beside its disks, as one more; none of a replica or a test, which are not sent.
-    machine: Option<Image>,
+    /// What it is beside its disks, as one or two more; none of a replica or a test, which are not sent.
+    machine: Vec<Image>,
     /// Held by each thread that reads the headers of its images.
     looking: Arc<()>,
 }
@@ -173,9 +173,9 @@ async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refus
     Ok(domains)
 }
 
-async fn write_machine(host: &Host, vm: VmId) -> Result<(), Refusal> {
+async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
     let description = host.describe(vm).await?;
-    host.write_machine(vm, description).await.map(drop)
+    host.write_machine(vm, description).await
 }
 
 async fn refresh(host: &Host, before: Option<Arc<Entry>>, domain: Domain, ran: bool) -> Result<Entry, Refusal> {
@@ -192,15 +192,16 @@ async fn refresh(host: &Host, before: Option<Arc<Entry>>, domain: Domain, ran: b
         Some(known) if Arc::strong_count(&looking) > 2 => known.images.clone(),
         _ => host.images(&domain, looking.clone()).await,
     };
-    let machine = match domain.role {
-        VmRole::Primary | VmRole::FailedOver => Some(host.machine(domain.id)?),
-        VmRole::Replica | VmRole::Test => None,
+    let mut machine = match domain.role {
+        VmRole::Primary | VmRole::FailedOver => host.machine(domain.id)?,
+        VmRole::Replica | VmRole::Test => Vec::new(),
     };
     // Each instant writes it anew; until then it has to be there for whoever asks what the disks take.
-    if let Some(machine) = machine.as_ref().filter(|machine| !machine.path.exists())
-        && let Err(refusal) = write_machine(host, domain.id).await
-    {
-        tracing::warn!(vm = %domain.name, path = %machine.path.display(), %refusal, "a VM's description is not written");
+    if machine.iter().any(|machine| !machine.path.exists()) {
+        match write_machine(host, domain.id).await {
+            Ok(written) => machine = written,
+            Err(refusal) => tracing::warn!(vm = %domain.name, %refusal, "a VM's description is not written"),
+        }
     }
     Ok(Entry { domain, run, images, machine, looking })
 }
@@ -221,7 +222,7 @@ impl Entry {
         disks.extend(machine.iter().map(|machine| DiskSpec { target: machine.target.clone(), bytes: machine.bytes }));
         disks.sort_by(|a, b| a.target.cmp(&b.target));
         let paths = images.iter().map(|image| (image.target.clone(), image.path.to_string_lossy().into_owned()));
-        let launch = if machine.is_some() { launching::launch(paths) } else { Launch::default() };
+        let launch = if machine.is_empty() { Launch::default() } else { launching::launch(paths) };
         let (name, adapters) = (domain.vm_name()?, domain.adapters.clone());
         let vm = VmSpec { id: domain.id, name, disks, adapters, launch };
         let state = if domain.run.is_some() { VmState::Running } else { VmState::Stopped };

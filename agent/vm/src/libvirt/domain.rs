@@ -1,5 +1,6 @@
 //! What a domain's XML says of a VM. Nothing is written here, and no disk is opened.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use landfall_proto::id::{VM_NAME_MAX, VmId, VmName};
@@ -10,8 +11,8 @@ use roxmltree::{Document, Node};
 
 use super::edits::{child, content};
 use super::marks::{self, Recorded};
-use super::replicas::failover_devices::is_seed;
 use super::replicas::role::Role;
+use super::replicas::{addresses, is_seed};
 use crate::service::VmRole;
 
 /// A VM as libvirt describes it.
@@ -95,13 +96,14 @@ impl Domain {
         let of_kind = |kind: &'static str| devices.iter().copied().filter(move |node| node.has_tag_name(kind));
         let mut disks: Vec<Disk> = of_kind("disk").filter_map(disk).collect();
         disks.sort_by(|a, b| a.target.cmp(&b.target));
+        let given = addresses::read(root);
         Ok(Self {
             id: uuid.parse()?,
             name: text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role: Role::of(root).map_or(VmRole::Primary, |role| role.part),
             disks,
-            adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node)).collect(),
+            adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node, &given)).collect(),
             bound: devices.iter().copied().filter_map(bound).collect(),
             nvdimm: of_kind("memory").any(|node| node.attribute("model") == Some("nvdimm")),
             marks: marks::read(root),
@@ -155,15 +157,16 @@ fn source(kind: &str, place: Option<Node<'_, '_>>) -> Source {
     }
 }
 
-fn adapter(number: usize, node: Node<'_, '_>) -> Adapter {
+fn adapter(number: usize, node: Node<'_, '_>, given: &BTreeMap<String, Addresses>) -> Adapter {
     let model = child(node, "model").and_then(|model| model.attribute("type")).unwrap_or_default();
     let is_synthetic = model.starts_with("virtio") || model == "vmxnet3";
+    let mac = child(node, "mac").and_then(|mac| mac.attribute("address")).unwrap_or_default().to_ascii_lowercase();
     Adapter {
         // libvirt's own word for it while the VM runs.
         name: format!("net{number}"),
         kind: if is_synthetic { AdapterKind::Synthetic } else { AdapterKind::Legacy },
-        mac: child(node, "mac").and_then(|mac| mac.attribute("address")).unwrap_or_default().to_ascii_lowercase(),
-        network: Addresses::default(),
+        network: given.get(&mac).cloned().unwrap_or_default(),
+        mac,
     }
 }
 

@@ -110,7 +110,7 @@ impl Host {
             checkpoints: ours.map(str::to_owned).collect(),
             persistent: field(information, "Persistent:") != Some("no"),
             state: state.trim().to_owned(),
-            description: Description::of(described, information),
+            description: Description::of(xml, described, information),
         })
     }
 

@@ -180,7 +180,7 @@ impl Instants {
             views.iter_mut().for_each(|view| view.unchanged = unchanged);
             (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
         };
-        instant.frozen.images.push(machine);
+        instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
         Ok((held, instant, least))
     }

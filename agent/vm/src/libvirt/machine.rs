@@ -30,16 +30,21 @@ impl Description {
     }
 
     /// Out of that XML and what `dominfo` prints.
-    pub(super) fn of(xml: &str, information: &str) -> Self {
+    pub(super) fn of(_running: &str, xml: &str, information: &str) -> Self {
         Self { xml: xml.to_owned(), autostart: field(information, "Autostart:") == Some("enable") }
     }
 }
 
 impl Host {
     /// The `machine` disk of `vm`, whether it is written already or not.
-    pub(super) fn machine(&self, vm: VmId) -> Result<Image, Refusal> {
+    pub(super) fn machine(&self, vm: VmId) -> Result<Vec<Image>, Refusal> {
         let path = self.private.join(FOLDER).join(format!("{vm}.img"));
-        Ok(Image { target: TARGET.parse()?, path, format: ImageFormat::Raw, bytes: BYTES })
+        Ok(vec![Image { target: TARGET.parse()?, path, format: ImageFormat::Raw, bytes: BYTES }])
+    }
+
+    /// Which files of its host travel with `vm`: none so far.
+    pub(super) fn boot_note(&self, _vm: VmId) -> Option<crate::instant::Note> {
+        None
     }
 
     /// Asks libvirt what `vm` is.
@@ -47,13 +52,13 @@ impl Host {
         let id = vm.to_string();
         let xml = self.virsh.run(ASK, &Description::question(&id)).await?;
         let information = self.virsh.run(ASK, &["dominfo", &id]).await?;
-        Ok(Description::of(&xml, &information))
+        Ok(Description::of("", &xml, &information))
     }
 
     /// Writes the disk of a VM that is so described.
-    pub(super) async fn write_machine(&self, vm: VmId, description: Description) -> Result<Image, Refusal> {
+    pub(super) async fn write_machine(&self, vm: VmId, description: Description) -> Result<Vec<Image>, Refusal> {
         let image = self.machine(vm)?;
-        let (path, Description { xml, autostart }) = (image.path.clone(), description);
+        let (path, Description { xml, autostart }) = (image[0].path.clone(), description);
         blocking(move || {
             let folder = path.parent().unwrap_or(Path::new("/"));
             durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;

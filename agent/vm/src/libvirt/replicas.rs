@@ -10,6 +10,7 @@
 //! Defining the domain is the last step of each registration, and its role says which images it was made for: what a
 //! crash cut off is done again, and what is done is left alone, with all that people have changed in it since.
 
+pub(super) mod addresses;
 mod domains;
 pub mod failover_devices;
 pub mod failover_xml;
@@ -40,6 +41,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
 use self::domains::{Domain, Domains};
+pub(super) use self::failover_devices::is_seed;
 use self::failover_xml::{Rewritten, Wanted, rewrite_with};
 use self::firmware::Firmware;
 use self::hook::Hook;
@@ -49,7 +51,7 @@ use self::run_files::{chains, closed_folder, place_tpm};
 use super::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::instant::Note;
-use crate::service::{Registration, Run, VmRole};
+use crate::service::{Registration, Run, Terms, VmRole};
 
 /// The folder of the locks, within that of the service.
 const LOCKS: &str = "locked";
@@ -99,7 +101,7 @@ impl Replicas {
     }
 
     /// Registers a replica, or what a failover starts of it. Repeating it is harmless.
-    pub async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
+    pub async fn register(&self, registration: &Registration, _terms: &Terms) -> Result<(), Refusal> {
         let id = registration.vm.id;
         let found = self.domains.find(id).await?;
         if let Some(Domain { name, role: None, .. }) = &found {
@@ -326,7 +328,7 @@ impl Replicas {
 
     /// Whether a VM with this command can run here. Of a replica on this node that is known for its newest recovery
     /// point; [`Replicas::notes`] then has what a failover would change.
-    pub async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
+    pub async fn can_run(&self, vm: VmId, command: &[String], _terms: &Terms) -> Result<(), Refusal> {
         if !command.is_empty() && !launching::is_libvirt(command) {
             return Err(launching::needs_folders(command));
         }

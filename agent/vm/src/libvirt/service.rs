@@ -29,7 +29,7 @@ use crate::config::{LibvirtConfig, StorageConfig};
 use crate::directory::{Home, refuse_second};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
-    ASK_AGAIN, FreezeId, Frozen, Registration, SettingsView, StorageReport, Thawed, VmReport, VmRole, VmService,
+    ASK_AGAIN, FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
@@ -396,6 +396,7 @@ impl VmService for Libvirt {
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
+        let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(guest::notes(&self.inner.host)).chain(locked(&self.inner.unlocked).clone());
         Ok(own.chain(self.inner.replicas.notes().await?).collect())
     }
@@ -405,8 +406,12 @@ impl VmService for Libvirt {
     }
 
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
+        self.register_with(registration, &Terms::default()).await
+    }
+
+    async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         self.inner.home.check()?;
-        let registered = self.inner.replicas.register(registration).await;
+        let registered = self.inner.replicas.register(registration, terms).await;
         self.inner.follow(registration.vm.id).await;
         registered
     }
@@ -434,6 +439,10 @@ impl VmService for Libvirt {
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        self.inner.replicas.can_run(vm, command).await
+        self.can_run_with(vm, command, &Terms::default()).await
+    }
+
+    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
+        self.inner.replicas.can_run(vm, command, terms).await
     }
 }

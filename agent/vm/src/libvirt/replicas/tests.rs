@@ -22,6 +22,8 @@ const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
 const TEST: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e3";
 const OTHER: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e4";
 
+static TERMS: Terms = Terms { primary: None, trusted: false, retired: None, left_from_here: false };
+
 /// A VM as another site has it: a newer machine type, another bridge, a device of its host.
 const PRIMARY: &str = "<domain type='qemu'><name>web &amp; mail</name><uuid>6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2</uuid>\
     <title>Accounting</title><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc-q35-99.0'>hvm</type></os>\
@@ -157,10 +159,10 @@ fn every_call_can_be_one_of_a_vm_service() {
     check(replicas.adopt(vm));
     check(replicas.retire(vm, PromotionId(1)));
     check(replicas.lock(vm, true));
-    check(replicas.can_run(vm, &command));
+    check(replicas.can_run(vm, &command, &TERMS));
     check(replicas.unregister(vm));
     check(replicas.notes());
-    let _never = |registration: &Registration| check(replicas.register(registration));
+    let _never = |registration: &Registration| check(replicas.register(registration, &TERMS));
 }
 
 #[tokio::test]
@@ -180,7 +182,7 @@ async fn a_replica_is_seen_and_never_starts(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
     let registration = site.registration(VM, "web & mail", None);
     for _ in 0..2 {
-        replicas.register(&registration).await.unwrap();
+        replicas.register(&registration, &TERMS).await.unwrap();
     }
     assert!(node.run(&["list", "--all", "--title"]).await.unwrap().contains("Landfall replica of p.contoso.com"));
     let refused = node.run(&["start", VM]).await.unwrap_err().said;
@@ -196,33 +198,33 @@ async fn a_replica_is_seen_and_never_starts(site: &Site) {
     fs::write(node.folder.path().join("other.xml"), other.replace("/opt/theirs/qemu", "/usr/bin/qemu-system-x86_64"))
         .unwrap();
     node.run(&["define", node.folder.path().join("other.xml").to_str().unwrap()]).await.unwrap();
-    replicas.register(&registration).await.unwrap();
+    replicas.register(&registration, &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains(&format!("<name>web &amp; mail ({VM})</name>")));
-    let refusal = replicas.register(&site.registration(TEST, "web", None)).await.unwrap_err();
+    let refusal = replicas.register(&site.registration(TEST, "web", None), &TERMS).await.unwrap_err();
     assert!(refusal.code == "vm_exists" && refusal.message.contains("web & mail"), "{refusal}");
     replicas.unregister(id(TEST)).await.unwrap();
     node.run(&["undefine", TEST]).await.unwrap();
-    replicas.register(&registration).await.unwrap();
+    replicas.register(&registration, &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains("<name>web &amp; mail</name>"));
 }
 
 async fn what_a_failover_would_find_is_known_before(site: &Site) {
     let command = [launching::LIBVIRT.to_owned()];
     for _ in 0..2 {
-        site.replicas.can_run(id(VM), &command).await.unwrap();
+        site.replicas.can_run(id(VM), &command, &TERMS).await.unwrap();
     }
     let notes = site.replicas.notes().await.unwrap();
     assert!(notes.iter().any(|note| note.code == "machine_type" && note.vm == id(VM)), "{notes:?}");
     assert!(notes.iter().all(|note| note.message.starts_with("after a failover to this node: ")), "{notes:?}");
-    let refusal = site.replicas.can_run(id(VM), &["/usr/bin/qemu".to_owned()]).await.unwrap_err();
+    let refusal = site.replicas.can_run(id(VM), &["/usr/bin/qemu".to_owned()], &TERMS).await.unwrap_err();
     assert!(refusal.code == "other_vm_service" && refusal.class == Class::Refused, "{refusal}");
     // This node has no KVM.
     let folder = site.node.folder.path().join("other");
     let xml = PRIMARY.replace(VM, OTHER).replace("type='qemu'>", "type='kvm'>");
     drop(store(&site.node, &folder, OTHER, &xml));
     let registration = Registration { folder, ..site.registration(OTHER, "other", None) };
-    site.replicas.register(&registration).await.unwrap();
-    assert_eq!(site.replicas.can_run(id(OTHER), &command).await.unwrap_err().code, "no_hypervisor");
+    site.replicas.register(&registration, &TERMS).await.unwrap();
+    assert_eq!(site.replicas.can_run(id(OTHER), &command, &TERMS).await.unwrap_err().code, "no_hypervisor");
     site.replicas.unregister(id(OTHER)).await.unwrap();
     fs::remove_dir_all(&registration.folder).unwrap();
 }
@@ -230,10 +232,10 @@ async fn what_a_failover_would_find_is_known_before(site: &Site) {
 async fn a_test_runs_beside_it_on_no_network(site: &Site) {
     let (node, replicas, before) = (&site.node, &site.replicas, site.stamps());
     let run = site.registration(TEST, "web & mail - Test", Some(site.run(1, true)));
-    replicas.register(&run).await.unwrap();
+    replicas.register(&run, &TERMS).await.unwrap();
     replicas.start(id(TEST)).await.unwrap();
     replicas.start(id(TEST)).await.unwrap();
-    replicas.register(&run).await.unwrap();
+    replicas.register(&run, &TERMS).await.unwrap();
     assert_eq!((site.state(TEST).await, site.state(VM).await), ("running".to_owned(), "shut off".to_owned()));
     assert_eq!(node.ports(), 0, "a test is on the network");
     assert_eq!(replicas.adopt(id(TEST)).await.unwrap_err().code, "not_failed_over");
@@ -251,7 +253,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     // QEMU's user cannot get to the images.
     let folder = site.replica.join(format!("run-{}", PromotionId(2)));
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o700)).unwrap();
-    replicas.register(&run).await.unwrap();
+    replicas.register(&run, &TERMS).await.unwrap();
     let refusal = replicas.start(id(VM)).await.unwrap_err();
     assert!(refusal.remedy.as_ref().unwrap().contains(&format!("chmod o+x '{}'", folder.display())), "{refusal}");
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).unwrap();
@@ -263,13 +265,13 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     assert_eq!(codes, ["machine_type", "display"]);
     // What people have changed since stays when the agent begins anew.
     node.run(&["desc", VM, "--config", "--title", "changed"]).await.unwrap();
-    replicas.register(&run).await.unwrap();
+    replicas.register(&run, &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains("<title>changed</title>"));
-    let refusal = replicas.register(&site.registration(VM, "web & mail", None)).await.unwrap_err();
+    let refusal = replicas.register(&site.registration(VM, "web & mail", None), &TERMS).await.unwrap_err();
     assert_eq!(refusal.code, "vm_runs");
     replicas.stop(id(VM)).await.unwrap();
     replicas.stop(id(VM)).await.unwrap();
-    replicas.register(&site.registration(VM, "web & mail", None)).await.unwrap();
+    replicas.register(&site.registration(VM, "web & mail", None), &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains("part=\"replica\"") && replicas.notes().await.unwrap().is_empty());
     let kept = machine_disk::read(&folder.join("images/machine.raw")).unwrap();
     assert!(kept.xml.contains("<title>changed</title>") && kept.autostart);
@@ -297,12 +299,12 @@ async fn a_step_that_a_crash_cut_off_is_done_again(site: &Site) {
     let run = site.registration(VM, "web", Some(site.run(5, false)));
     let stride = if std::env::var_os("LANDFALL_LONG").is_some() { 1 } else { 7 };
     for steps in (0..).step_by(stride) {
-        let is_whole = cut(steps, replicas.register(&run)).await;
-        replicas.register(&run).await.unwrap();
+        let is_whole = cut(steps, replicas.register(&run, &TERMS)).await;
+        replicas.register(&run, &TERMS).await.unwrap();
         let xml = node.xml(VM).await;
         assert!(xml.contains("part=\"failed-over\"") && xml.contains("<name>web</name>"), "{steps}: {xml}");
-        let is_whole = cut(steps, replicas.register(&replica)).await && is_whole;
-        replicas.register(&replica).await.unwrap();
+        let is_whole = cut(steps, replicas.register(&replica, &TERMS)).await && is_whole;
+        replicas.register(&replica, &TERMS).await.unwrap();
         let xml = node.xml(VM).await;
         assert!(xml.contains("part=\"replica\"") && xml.contains("<name>web &amp; mail</name>"), "{steps}: {xml}");
         assert_eq!(node.run(&["list", "--all", "--name"]).await.unwrap().trim(), "web & mail");
@@ -314,7 +316,7 @@ async fn a_step_that_a_crash_cut_off_is_done_again(site: &Site) {
 
 async fn a_lock_holds_whoever_asks(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
-    replicas.register(&site.registration(VM, "web & mail", Some(site.run(3, false)))).await.unwrap();
+    replicas.register(&site.registration(VM, "web & mail", Some(site.run(3, false))), &TERMS).await.unwrap();
     // libvirt has not seen the hook yet, and nothing is locked by half.
     let refusal = replicas.lock(id(VM), true).await.unwrap_err();
     assert!(
@@ -365,7 +367,7 @@ async fn a_vm_becomes_this_nodes_own_and_is_set_aside(site: &Site) {
     let aside = node.folder.path().join(format!("service/retired/{VM}.{promotion}.xml"));
     node.run(&["define", aside.to_str().unwrap()]).await.unwrap();
     node.run(&["undefine", VM]).await.unwrap();
-    replicas.register(&site.registration(VM, "web & mail", None)).await.unwrap();
+    replicas.register(&site.registration(VM, "web & mail", None), &TERMS).await.unwrap();
     assert_eq!(replicas.start(id(VM)).await.unwrap_err().code, "vm_is_replica");
 }
 
@@ -376,7 +378,7 @@ async fn a_description_that_libvirt_does_not_take_can_be_corrected(site: &Site) 
     let run = run(&mut store, 4, false);
     let registration = Registration { folder, ..site.registration(OTHER, "other", Some(run)) };
     for _ in 0..2 {
-        let refusal = site.replicas.register(&registration).await.unwrap_err();
+        let refusal = site.replicas.register(&registration, &TERMS).await.unwrap_err();
         assert!(refusal.message.contains("of-tomorrow"), "{refusal}");
         let remedy = refusal.remedy.unwrap();
         let file = Path::new(remedy.split('\'').nth(2).unwrap());
@@ -385,7 +387,7 @@ async fn a_description_that_libvirt_does_not_take_can_be_corrected(site: &Site) 
     }
     let file = site.node.folder.path().join(format!("service/descriptions/{OTHER}.xml"));
     fs::write(&file, fs::read_to_string(&file).unwrap().replace("of-tomorrow", "i6300esb")).unwrap();
-    site.replicas.register(&registration).await.unwrap();
+    site.replicas.register(&registration, &TERMS).await.unwrap();
     assert!(site.node.xml(OTHER).await.contains("<memory unit='KiB'>66560</memory>") && !file.exists());
     site.replicas.unregister(id(OTHER)).await.unwrap();
 }
