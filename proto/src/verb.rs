@@ -179,7 +179,7 @@ impl Verb {
             ControlRequest::AwaitRegistered { .. } => Self::AwaitRegistered,
             ControlRequest::Moved { .. } => Self::Moved,
             ControlRequest::Members(_) => Self::Members,
-            ControlRequest::Figures(_) => Self::Figures,
+            ControlRequest::Figures(_) | ControlRequest::Heard(..) => Self::Figures,
             ControlRequest::AwaitSettings(_) => Self::AwaitSettings,
             ControlRequest::Vms | ControlRequest::VmsAfter(..) | ControlRequest::Notes(..) => Self::Vms,
             ControlRequest::Confirm => Self::Confirm,

@@ -20,6 +20,7 @@ mod program;
 mod recovered;
 mod reverse;
 mod seed;
+mod silent;
 mod stage;
 mod test;
 mod unplanned;

@@ -57,6 +57,10 @@ export function span(seconds) {
   return seconds < 7200 ? `${Math.ceil(seconds / 60)} min` : `${Math.ceil(seconds / 3600)} h`;
 }
 
+/** A loss: the age of the recovery point, and the loss if a silent site is dead. @param {number} age @param {{at: string, seconds: number}?} dead */
+export const lossText = (age, dead) =>
+  dead ? `${span(dead.seconds)} if its site died at ${time(dead.at)}; ${span(age)} if only the line is down` : span(age);
+
 /** @param {number} bytes */
 export const size = bytes => (bytes < 2 ** 30 ? `${(bytes / 2 ** 20).toFixed(1)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
 

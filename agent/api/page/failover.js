@@ -2,7 +2,7 @@
 // The step follows from the agent's state alone, so it is the same after a reload and after a command in a terminal.
 
 import { ask } from "./agent.js";
-import { make, part, refused, sentence, sign, span, time } from "./elements.js";
+import { lossText, make, part, refused, sentence, sign, time } from "./elements.js";
 
 /** @typedef {import("./elements.js").Child} Child */
 /** @typedef {{label: string, says: string, request: object, typed?: boolean, instead?: string[]}} Step */
@@ -119,7 +119,7 @@ const detour = (vm, name) => choice(`${STEPS[name].label}…`, () => work(vm, "C
 async function offer(vm, name, lead) {
   const { label, says, request, typed, instead = [] } = STEPS[name];
   const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, ...more });
-  /** @type {{steps: string[], warnings: string[], blockers: any[], taken_at: string, loss_seconds: number}} */
+  /** @type {{steps: string[], warnings: string[], blockers: any[], taken_at: string, loss_seconds: number, loss_if_died: any}} */
   const plan = await send({ dry_run: true });
   const isBlocked = plan.blockers.length > 0;
   const needsChoice = name === "reverse" && plan.blockers.some(blocker => blocker.remedy?.includes("failover resolve"));
@@ -134,7 +134,7 @@ async function offer(vm, name, lead) {
     });
   };
   const lost = name === "unplanned" && plan.taken_at &&
-    `You lose all that the VM has written after ${time(plan.taken_at)}, which was ${span(plan.loss_seconds)} ago.`;
+    `You lose all that the VM has written after ${time(plan.taken_at)}: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`;
   return view(`${label}: ${vm.name}`, [
     ...lead,
     lost && make("p", {}, sign("critical", lost)),

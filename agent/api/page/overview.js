@@ -1,6 +1,6 @@
 // What to do now, the sites, and the VMs.
 
-import { draw, make, part, sentence, sign, size, span, time } from "./elements.js";
+import { draw, lossText, make, part, sentence, sign, size, span, time } from "./elements.js";
 import { button } from "./failover.js";
 
 /** The agent's last answers; each is missing until it has come. @typedef {{cluster?: any, peers?: any[], vms?: any[], doctor?: any}} Known */
@@ -79,7 +79,7 @@ function exposure(vm) {
 const gravity = vm => ["normal", "warning", "critical"].indexOf(vm.health);
 
 /** @param {any} vm */
-function loss({ state, copy, recoverable_rpo_seconds: age, interval_seconds: interval }) {
+function loss({ state, copy, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: interval }) {
   if (APART[state]) return [APART[state]];
   if (copy) {
     const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
@@ -87,7 +87,7 @@ function loss({ state, copy, recoverable_rpo_seconds: age, interval_seconds: int
   }
   if (age === null) return ["No recovery point is known here"];
   const scale = { max: 6 * interval, low: 2 * interval, high: 5 * interval, optimum: 0, value: age, ariaHidden: "true" };
-  return [`You would lose ${span(age)}`, make("meter", scale)];
+  return [`You would lose ${lossText(age, dead)}`, make("meter", scale)];
 }
 
 /** @param {any} vm */

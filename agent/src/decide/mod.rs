@@ -44,6 +44,7 @@ pub mod rotation;
 pub mod rotation_findings;
 pub mod seed;
 pub mod sender;
+pub mod silence;
 pub mod standing;
 pub mod storage_name;
 pub mod succession;

@@ -4,6 +4,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::failover::FailoverAction;
+use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::{DepartureState, PromotionState, Replica, Side};
@@ -96,25 +97,26 @@ pub fn at_primary(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
     with_remedy(state, vm, &["sender_silent", "no_sender"], verdict)
 }
 
-/// `verdict` at the replica's cluster. `lost` is the age in seconds of the newest point that can run.
+/// `verdict` at the replica's cluster. `lost` is the age in seconds of the newest point that can run, and
+/// the loss if the VM's site is dead.
 pub fn at_replica(
     state: &State,
     replica: &Replica,
     silent: Option<UnixMillis>,
-    lost: Option<u64>,
+    lost: Option<(u64, Option<LossIfDied>)>,
     verdict: Verdict,
 ) -> Verdict {
     let vm = replica.vm.id;
-    let Some(lost) = lost.filter(|_| replica.stopped.is_none() && !state.promotions.contains(&vm)) else {
+    let Some((age, if_died)) = lost.filter(|_| replica.stopped.is_none() && !state.promotions.contains(&vm)) else {
         return with_remedy(state, vm, &[], verdict);
     };
     let mut reasons = Reasons::from(vm, verdict.details);
     if let Some(since) = silent {
         let message = format!(
-            "its site {} has been silent since {}; the newest recovery point is {} old",
+            "its site {} has been silent since {}; a failover loses {}",
             replica.primary,
             Utc(since),
-            span(lost)
+            loss::text(age, if_died, span)
         );
         reasons.critical(PRIMARY_SILENT, message, command(state, vm));
     }

@@ -25,8 +25,12 @@ pub fn credited(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Dur
 /// How many seconds of a VM would be lost if it were brought up now: the age of the newest of `points`, oldest first,
 /// that can be. `None` where none can.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
-    let newest = points.iter().rev().find(|point| point.state == PointState::Listed)?;
-    Some(now.0.saturating_sub(newest.taken_at.0) / 1000)
+    Some(now.0.saturating_sub(recoverable(points)?.taken_at.0) / 1000)
+}
+
+/// The newest of `points`, oldest first, that can be brought up.
+pub fn recoverable(points: &[Point]) -> Option<&Point> {
+    points.iter().rev().find(|point| point.state == PointState::Listed)
 }
 
 /// The nodes whose copies have `point` whole, as far as they know: each lists the same content, and no damage in it.

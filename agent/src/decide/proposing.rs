@@ -63,6 +63,8 @@ pub fn speaker(command: &Command) -> Speaker {
         | Command::Remove(_)
         | Command::Set { .. }
         | Command::Authorize(_)
+        | Command::Trust { .. }
+        | Command::RetainDefinition { .. }
         | Command::Deauthorize(_)
         | Command::Pair { .. }
         | Command::Relist(_)
@@ -139,7 +141,7 @@ mod tests {
         Resume any           Resync any           Failover any        Network any          Adjust any
         Drain any            Followed any         RetireCa any        Follow any           HalfEnded any
         Raise owner          TakeOver any         RecordFormats sender
-        Measured holder      Notified owner
+        Measured holder      Notified owner       Trust any           RetainDefinition any
     ";
 
     /// The messages of a file of golden bytes.

@@ -194,6 +194,7 @@ impl Membership {
             exclusion: Exclusion::default(),
             gate,
             quarantines: Default::default(),
+            heard: Default::default(),
             tasks: tasks.tasks(),
             since: Instant::now(),
         };

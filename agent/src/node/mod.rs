@@ -7,6 +7,7 @@ pub mod confirm;
 pub mod disk_formats;
 pub mod exclusion;
 pub mod gate;
+pub mod heard;
 pub mod no_quorum;
 pub mod parts;
 pub mod placements;
@@ -97,6 +98,8 @@ pub struct Node {
     pub gate: Gate,
     /// The members that come and go, in its own sight.
     pub quarantines: Quarantines,
+    /// When each peer last sent something.
+    pub heard: heard::Heard,
     /// Where what it does beside its caller is begun: it ends when this node is no member any more, or begins anew.
     pub tasks: Tasks,
     /// Since when it runs, which is where its rhythms begin.

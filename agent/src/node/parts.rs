@@ -33,6 +33,7 @@ impl Parts {
     /// What this node knows of one VM.
     pub async fn figures(&self, vm: VmId) -> Figures {
         Figures {
+            read_back_at: Default::default(),
             holder: self.replicas.figures(vm).await,
             sender: self.senders.figures(vm),
             traffic: self.senders.traffic(vm).await,

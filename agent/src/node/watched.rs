@@ -1,6 +1,6 @@
 //! What a node remembers for its operators: which peers are silent, and what it has seen of trouble.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use landfall_proto::id::{Fqdn, UnixMillis};
@@ -14,8 +14,10 @@ pub struct Watch(Arc<Mutex<Watched>>);
 /// What is remembered.
 #[derive(Debug, Default)]
 pub struct Watched {
-    /// The peers of which no node answers, and since when.
+    /// The peers that give no sign of life, and since when.
     pub silent: BTreeMap<Fqdn, UnixMillis>,
+    /// The peers of which no node answers, but which are heard.
+    pub one_way: BTreeSet<Fqdn>,
     /// The conditions of the site, while this node owns the CAP.
     pub site: Watcher,
     /// That there is no owner, which each node reports itself.

@@ -1,7 +1,8 @@
 //! `authorization`: which primaries may replicate here, into which storage location.
 
 use landfall_proto::Refusal;
-use landfall_proto::id::PrimaryPattern;
+use landfall_proto::id::{PrimaryPattern, StorageName};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, Outcome, Proposal};
 use landfall_store::State;
 
@@ -9,30 +10,62 @@ use crate::decide::storage_name::{self, Host, Named};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
 use landfall_api::events::Happening;
-use landfall_api::shapes::authorization::{Authorization, AuthorizationRemoved};
+use landfall_api::shapes::authorization::{
+    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust,
+};
 use landfall_api::shapes::vm::NamedVm;
 
 /// The authorization table, by primary.
-pub fn list(node: &Node) -> Vec<Authorization> {
-    node.state().authorization.values().cloned().map(Into::into).collect()
+pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
+    let state = node.state();
+    let status = |entry: Authorization| AuthorizationStatus { trusted: state.trusted.contains(&entry.primary), entry };
+    state.authorization.values().map(|entry| status(entry.clone().into())).collect()
 }
 
 /// Adds an entry, or replaces the one with the same primary. Refused where no node has the storage location.
 pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
-    if let Some(there) = storage_name::absent(&entry.storage, &hosts(node, &node.state())) {
-        return Err(storage_name::refusal(&entry.storage, &there));
-    }
+    check_storage(node, &entry.storage)?;
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
-    let told = format!("{} may replicate into '{}'", entry.primary, entry.storage);
-    node.events.record(match outcome {
+    record(node, &entry.clone().into(), &outcome);
+    Ok(entry)
+}
+
+/// Says whether a primary is trusted, and adds its entry if there is none.
+pub async fn trust(
+    node: &Node,
+    primary: PrimaryPattern,
+    AuthorizationTrust { trusted, storage, trust_group }: AuthorizationTrust,
+) -> Result<AuthorizationStatus, Refusal> {
+    super::policy::known_everywhere(node, "trust in a primary", Level(4))?;
+    let state = node.state();
+    // Trust can always be withdrawn, whatever has become of the entry's storage location.
+    if storage.is_some() || !state.authorization.contains(&primary) {
+        check_storage(node, storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
+    }
+    let command = Command::Trust { form: Form, primary: primary.clone(), trusted, storage, trust_group };
+    let (outcome, _) = node.proposer.commit(command).await?;
+    let status = AuthorizationStatus { entry: node.state().present_entry(&primary)?.into(), trusted };
+    record(node, &status, &outcome);
+    Ok(status)
+}
+
+fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
+    let absent = storage_name::absent(storage, &hosts(node, &node.state()));
+    absent.map_or(Ok(()), |there| Err(storage_name::refusal(storage, &there)))
+}
+
+fn record(node: &Node, AuthorizationStatus { entry, trusted }: &AuthorizationStatus, outcome: &Outcome) {
+    let trust = if *trusted { ", and its definitions are trusted" } else { "" };
+    let told = format!("{} may replicate into '{}'{trust}", entry.primary, entry.storage);
+    let event = match outcome {
         // It replaced one of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {
             let told = format!("{told}; {} replications of another trust group stopped", vms.len());
-            Happening::warning("authorization_added", told).with("primary", &entry.primary)
+            Happening::warning("authorization_added", told)
         }
-        _ => Happening::info("authorization_added", told).with("primary", &entry.primary),
-    });
-    Ok(entry)
+        _ => Happening::info("authorization_added", told),
+    };
+    node.events.record(event.with("primary", &entry.primary));
 }
 
 /// Which VMs' replication would stop without an entry, by the very rule that removes it.

@@ -6,7 +6,7 @@ use futures_util::stream::{self, StreamExt};
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
-use landfall_proto::id::{MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest, Reach};
 use landfall_proto::model::{Member, MemberList};
 use landfall_store::State;
@@ -17,6 +17,7 @@ use crate::decide::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, fi
 use crate::decide::network::planned;
 use crate::decide::placement::Candidate;
 use crate::decide::rotation_findings::RotationFact;
+use crate::decide::silence;
 use crate::gossip::programs;
 use crate::membership::rollback;
 use crate::node::Node;
@@ -24,7 +25,7 @@ use crate::node::parts::Parts;
 use crate::node::reach::{self, Way};
 use crate::node::sight;
 use crate::owner::flapping;
-use landfall_api::shapes::doctor::{DoctorReport, Level};
+use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::vm::Health;
 use landfall_api::shapes::wait::WaitSeconds;
 
@@ -69,9 +70,11 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     if let Some(fact) = &mut facts.cap_address {
         fact.dialled = dialled;
     }
-    for (label, tried) in others {
+    for (label, cap, tried) in others {
         match tried {
-            Some(tried) => {
+            Some(mut tried) => {
+                let one_way = one_way(control, &state, &cap, &mut tried.lines);
+                facts.noted.extend(one_way.filter(|finding| !facts.noted.contains(finding)));
                 facts.lines.extend(tried.lines);
                 facts.clocks.extend(tried.clock);
                 facts.certificates.extend(tried.certificate);
@@ -98,6 +101,24 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         causes: crate::decide::night::causes(&state, &found),
         findings: found,
     })
+}
+
+/// Replaces the lines to a site behind NAT with one finding, if no replication needs that direction. `lines` are those
+/// between this node and one of `peer`.
+fn one_way(control: &Parts, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
+    let (own, me) = (state.cap()?, control.node.name.as_str());
+    let sends = state.primaries.values().any(|primary| primary.to == *peer);
+    let keeps = state.replicas.values().any(|replica| replica.primary == *peer);
+    let is_not_called_back = lines.iter().any(|line| line.to == me && line.port == "control" && line.outcome.is_err());
+    if keeps && !sends && control.watch.lock().one_way.contains(peer) {
+        lines.retain(|line| line.from != me || line.outcome.is_ok());
+        Some(silence::one_way(peer, own))
+    } else if sends && !keeps && is_not_called_back {
+        lines.retain(|line| line.to != me || line.outcome.is_ok());
+        Some(silence::one_way(own, peer))
+    } else {
+        None
+    }
 }
 
 /// What is committed, and what gossip says.
@@ -201,7 +222,7 @@ fn node_fact(state: &State, candidate: Candidate, live: impl Fn(&MemberId) -> bo
 }
 
 /// Tries every other member and every peer's agents, several at a time; `None` for one that took too long.
-async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Option<Tried>)> {
+async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Fqdn, Option<Tried>)> {
     let own = state.member_list();
     let peers = state.peers.values().map(|peer| (&peer.list, true));
     let lists: Vec<(&MemberList, bool)> = own.iter().map(|list| (list, false)).chain(peers).collect();
@@ -212,7 +233,7 @@ async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Optio
         // Nodes of two clusters may have the same name.
         let label = if peer { member.fqdn.to_string() } else { member.node.to_string() };
         let tried = timeout_at(end, try_one(node, list, member, &label)).await.ok();
-        (label, tried)
+        (label, list.cap.clone(), tried)
     });
     stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE).collect().await
 }

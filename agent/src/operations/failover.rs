@@ -3,9 +3,10 @@
 //! Whatever follows is done by [`crate::failover`] at the node whose part it is; a verb at most waits for it.
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, Point, PointState};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::model::{
-    Command, FailoverStep, Loss, PointName, Promotion, PromotionId, PromotionState, Replica, Side,
+    Command, FailoverStep, Loss, LossIfDied, PointName, Promotion, PromotionId, PromotionState, Replica, Side,
 };
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -19,7 +20,6 @@ use super::planned;
 use crate::decide::failover::loss;
 use crate::decide::night;
 use crate::failover::hand_off;
-use crate::membership::peers;
 use crate::node::parts::Parts;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
@@ -27,6 +27,7 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_vm::naming;
 
 mod effect;
+mod primary;
 mod sound;
 
 /// What a verb would do, and what it needs to do it.
@@ -35,6 +36,7 @@ struct Prepared {
     blockers: Vec<Refusal>,
     chosen: Option<Point>,
     loss: Loss,
+    if_died: Option<LossIfDied>,
     /// The node that is to read the chosen point back before anything begins; `None` where that is not needed, or not
     /// wanted.
     to_prove: Option<MemberId>,
@@ -161,7 +163,13 @@ fn step_of(
         FailoverAction::Planned => FailoverStep::Depart { id: fresh_id(control) },
         FailoverAction::Unplanned => {
             let (epoch, id, point) = (epoch()?, fresh_id(control), chosen()?);
-            FailoverStep::Promote { epoch, id, point, loss: prepared.loss }
+            FailoverStep::Promote {
+                epoch,
+                id,
+                point,
+                loss: prepared.loss,
+                if_died: Since(prepared.if_died.filter(|_| state.level >= Level(4))),
+            }
         }
         FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
         FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
@@ -189,6 +197,7 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         verified_at: None,
         node: None,
         loss_seconds: None,
+        loss_if_died: None,
         loss_bytes: None,
         command: Vec::new(),
         steps: Vec::new(),
@@ -196,7 +205,8 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         blockers: Vec::new(),
     };
     let (chosen, loss, keep) = (None, Loss::default(), request.keep);
-    let mut prepared = Prepared { plan, blockers: Vec::new(), chosen, loss, to_prove: None, keep, decided: None };
+    let mut prepared =
+        Prepared { plan, blockers: Vec::new(), chosen, loss, if_died: None, to_prove: None, keep, decided: None };
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
         let remedy = "give --point only for a test or an unplanned failover";
@@ -282,7 +292,7 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
         Err(refusal) => prepared.blockers.push(refusal),
     }
     if request.action == FailoverAction::Unplanned {
-        ask_primary(control, state, replica, request.force, prepared).await;
+        primary::ask(control, state, replica, request.force, prepared).await;
     }
 }
 
@@ -290,7 +300,7 @@ fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepa
     prepared.loss = loss(points, point, control.node.outside.clock.wall().0);
     prepared.plan.point = Some(point.sequence);
     prepared.plan.taken_at = Some(point.taken_at.into());
-    prepared.plan.loss_seconds = Some(prepared.loss.millis / 1000);
+    prepared.plan.loss_seconds = Some(prepared.loss.millis.div_ceil(1000));
     prepared.plan.loss_bytes = Some(prepared.loss.bytes);
     prepared.chosen = Some(point.clone());
 }
@@ -368,32 +378,4 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
         return refuse("moving", why, FILLED_BY);
     }
     None
-}
-
-/// Whether the primary answers, and runs: then an unplanned failover would make it run twice.
-async fn ask_primary(control: &Parts, state: &State, replica: &Replica, force: bool, prepared: &mut Prepared) {
-    let Some(peer) = state.peers.get(&replica.primary) else { return };
-    let runs = match peers::first_answer(&control.node, peer, &ControlRequest::Runs(replica.vm.id)).await {
-        Ok(ControlAnswer::Runs(Some(runs))) => runs,
-        Ok(_) => {
-            let told = format!("{} answers, but cannot say whether the VM runs", replica.primary);
-            return prepared.plan.warnings.push(told);
-        }
-        Err(_) => {
-            let told = format!("{} does not answer: it is unknown whether the VM is off there", replica.primary);
-            return prepared.plan.warnings.push(told);
-        }
-    };
-    if !runs {
-        let told =
-            format!("{} answers, and the VM is off there: a planned failover would lose no data", replica.primary);
-        prepared.plan.warnings.push(told);
-    } else if force {
-        prepared.plan.warnings.push(format!("the VM runs at {}: it will run twice", replica.primary));
-    } else {
-        let message = format!("{} runs at {}, which answers", replica.vm.name, replica.primary);
-        let remedy = "run `landfall failover planned VM` in the primary's cluster; with --force, the VM runs twice";
-        // First: whoever forces something else must know of this.
-        prepared.blockers.insert(0, Refusal::new(Class::Refused, "primary_runs", message).field("vm").remedy(remedy));
-    }
 }

@@ -45,6 +45,7 @@ pub(super) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
         point_verified_at: None,
         started_at: None,
         loss_seconds: None,
+        loss_if_died: None,
         loss_bytes: None,
         node: None,
         run_vm: None,
@@ -101,7 +102,8 @@ fn describe(state: &State, status: &mut FailoverStatus) -> Option<MemberId> {
         status.parent = promotion.parent.map(|id| id.to_string());
         status.point = Some(promotion.point.sequence);
         status.started_at = Some(promotion.started_at.into());
-        status.loss_seconds = Some(promotion.loss.millis / 1000);
+        status.loss_seconds = Some(promotion.loss.millis.div_ceil(1000));
+        status.loss_if_died = state.losses_if_died.get(&vm).map(|loss| (*loss).into());
         status.loss_bytes = Some(promotion.loss.bytes);
         status.run_vm = Some(vm);
         status.step = match promotion.state {

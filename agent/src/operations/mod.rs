@@ -53,7 +53,9 @@ use crate::membership::Membership;
 use crate::node::disk_formats;
 use crate::node::parts::Parts;
 use crate::replicas::{files, stored};
-use landfall_api::shapes::authorization::{Authorization, AuthorizationRemoved};
+use landfall_api::shapes::authorization::{
+    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust,
+};
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
 use landfall_api::shapes::ca::{ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::cluster::{
@@ -223,7 +225,19 @@ impl Operations for Agent {
     }
 
     async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
+        Ok(authorizing::list(&self.control()?.node).into_iter().map(|status| status.entry).collect())
+    }
+
+    async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
         Ok(authorizing::list(&self.control()?.node))
+    }
+
+    async fn authorization_trust(
+        &self,
+        of: PrimaryPattern,
+        to: AuthorizationTrust,
+    ) -> Result<AuthorizationStatus, Refusal> {
+        authorizing::trust(&self.control()?.node, of, to).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {

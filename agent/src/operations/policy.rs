@@ -77,7 +77,7 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
     let by = format!("{caller} at {}", node.name);
     let changes = settings::zone::named(request.settings)?;
     let command = Command::Set { changes, expect: request.expect, by };
-    known_everywhere(node, settings::level_of(&command))?;
+    known_everywhere(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;
     let Outcome::Set(revision) = outcome else {
         return Err(mismatched("the owner"));
@@ -88,15 +88,15 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
     Ok(shown(&node.state()))
 }
 
-/// Refuses a setting that a member of an older version does not know.
-fn known_everywhere(node: &Node, needed: Level) -> Result<(), Refusal> {
+/// Refuses `what` if a member of an older version does not know it.
+pub(super) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
     let state = node.state();
     if state.level >= needed {
         return Ok(());
     }
     let old = levels::too_old(&programs(&state, &node.view.borrow()), needed);
     let old = if old.is_empty() { format!("the cluster uses level {}", state.level) } else { old };
-    let message = format!("{old}, but this setting needs level {needed} on every node");
+    let message = format!("{old}, but {what} needs level {needed} on every node");
     Err(Refusal::new(Class::Refused, "older_version", message)
         .remedy("upgrade the older nodes; `landfall cluster status` shows them"))
 }

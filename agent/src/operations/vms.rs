@@ -10,7 +10,8 @@ use landfall_store::State;
 use super::census::{census, copies, figures, name, newest, resolve};
 use super::{failed_over, places};
 use crate::decide::health::{self, ReplicaReports, Verdict};
-use crate::decide::points::recoverable_rpo;
+use crate::decide::points::{recoverable, recoverable_rpo};
+use crate::decide::silence;
 use crate::decide::{failover, night};
 use crate::failover::hand_off::run_figures;
 use crate::node::parts::Parts;
@@ -77,6 +78,8 @@ fn blank(vm: &VmSpec, role: VmRole, verdict: Verdict) -> VmStatus {
         totals: None,
         last_tested_at: None,
         last_verified_at: None,
+        loss_if_died: None,
+        read_back_at: None,
     }
 }
 
@@ -149,7 +152,10 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
     let verdict = health::of_failed_over(replica.vm.id, run.as_ref(), verdict);
     let verdict = failover::at_unknown(replica.vm.id, state.unknown_rights.get(&replica.vm.id), verdict);
     let lost = holder.as_ref().and_then(|holder| recoverable_rpo(&holder.points, now));
-    let verdict = night::at_replica(state, replica, control.watch.silent_since(&replica.primary), lost, verdict);
+    let silent = control.watch.silent_since(&replica.primary).filter(|_| !promoted);
+    let if_died = holder.as_ref().and_then(|holder| recoverable(&holder.points)).zip(silent);
+    let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
+    let verdict = night::at_replica(state, replica, silent, lost.map(|age| (age, if_died)), verdict);
     let newest = holder.as_ref().and_then(|holder| newest(&holder.points)).cloned();
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
@@ -162,6 +168,7 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
         last_point_at: newest.as_ref().map(|point| point.taken_at.into()),
         lag_seconds: age,
         recoverable_rpo_seconds: lost,
+        loss_if_died: if_died,
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
         wire_bytes: holder.as_ref().map_or(0, |holder| holder.received.wire_bytes),
         interval_seconds: Some(replica.frequency.into()),

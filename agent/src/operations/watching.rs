@@ -8,43 +8,73 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
+use landfall_proto::id::Fqdn;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlRequest;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use super::{clusters, doctor};
 use crate::agent::Agent;
+use crate::decide::silence::{self, ASK_EVERY, Unanswered};
 use crate::decide::{night, notice_text};
 use crate::membership::peers::first_answer;
 use crate::node::parts::Parts;
-
-/// How often the peers are asked, and for how long none of their nodes answers before they count as silent: longer than
-/// the restart of an agent takes.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-const SILENT_AFTER_MS: u64 = 15_000;
+use crate::node::{Node, heard};
 
 /// Keeps track of which peers are silent, as long as the agent runs.
 pub async fn watch_peers(agent: Agent) {
     let mut failing = BTreeMap::new();
+    // Not a pause after each round: a peer that is dead must not make the others hear this node less often.
+    let mut rounds = interval_at(Instant::now() + ASK_EVERY, ASK_EVERY);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
+        rounds.tick().await;
         let Ok(Parts { node, watch, .. }) = &agent.control() else { continue };
         let (state, asked_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
             state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
         };
         let asked = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            first_answer(node, peer, &ControlRequest::Clock).await.is_err().then(|| peer.list.cap.clone())
+            first_answer(node, peer, &ControlRequest::Clock).await.err()?;
+            let cap = &peer.list.cap;
+            let (since, heard) = (failing.get(cap).copied().unwrap_or(asked_at), heard::anywhere(node, cap).await);
+            Some((cap.clone(), since, silence::judge(since, heard, node.outside.clock.wall())))
         });
-        let failed = join_all(asked).await.into_iter().flatten();
-        failing = failed.map(|cap| (cap.clone(), failing.get(&cap).copied().unwrap_or(asked_at))).collect();
-        let (mut silent, now) = (failing.clone(), node.outside.clock.wall());
-        silent.retain(|_, since| now.0.saturating_sub(since.0) >= SILENT_AFTER_MS);
-        let before = std::mem::replace(&mut watch.lock().silent, silent.clone());
-        for cap in silent.keys().filter(|cap| !before.contains_key(cap)) {
-            node.events.record(Happening::warning(night::PEER_SILENT, format!("no node of {cap} answers")));
+        let failed: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        failing = failed.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
+        let mut watched = watch.lock();
+        let before = std::mem::take(&mut watched.silent);
+        watched.one_way.clear();
+        for (cap, _, verdict) in failed {
+            match verdict {
+                Unanswered::Lately => {}
+                Unanswered::OneWay => drop(watched.one_way.insert(cap)),
+                Unanswered::Silent(since) => {
+                    if !before.contains_key(&cap) {
+                        node.events.record(Happening::warning(night::PEER_SILENT, format!("no node of {cap} answers")));
+                    }
+                    // The only member that heard it last may be gone by now.
+                    let since = before.get(&cap).map_or(since, |known| since.max(*known));
+                    watched.silent.insert(cap, since);
+                }
+            }
         }
+    }
+}
+
+/// Whether a peer that has not answered a question of `asked_at` is alive all the same. One that was heard lately may
+/// just have died, so it has to be heard again.
+pub(super) async fn is_heard(node: &Node, peer: &Fqdn, asked_at: Instant) -> bool {
+    let is_new = |ago: Duration| ago.saturating_add(silence::IN_FLIGHT) < asked_at.elapsed();
+    match heard::anywhere(node, peer).await {
+        Some(ago) if is_new(ago) => true,
+        Some(ago) if ago < silence::SILENT_AFTER => {
+            sleep_until(asked_at + silence::LISTEN).await;
+            heard::anywhere(node, peer).await.is_some_and(is_new)
+        }
+        _ => false,
     }
 }
 

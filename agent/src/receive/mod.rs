@@ -255,7 +255,7 @@ impl Receiver {
         mut receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
         let most = Alpn::Data.frame_max();
-        let vm = admitted.vm;
+        let (vm, primary) = (admitted.vm, admitted.primary.clone());
         let mut replaced = self.begin_session(vm);
         let (requests, incoming) = mpsc::channel(FRAMES_AHEAD);
         let (outgoing, mut answers) = mpsc::channel(FRAMES_AHEAD);
@@ -268,6 +268,10 @@ impl Receiver {
                 match request {
                     Some((DataRequest::Bye, _)) | None => return Ok(()),
                     Some((request, wire_bytes)) => {
+                        // Its extents may lie in buffers for a while, and so say nothing of the present.
+                        if matches!(request, DataRequest::Begin(_)) {
+                            crate::node::heard::record(&self.node, &primary);
+                        }
                         self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes });
                         if requests.send(request).await.is_err() {
                             return Ok(());

@@ -18,6 +18,7 @@ use crate::membership::rollback;
 use crate::membership::rotation;
 use crate::node::Node;
 use crate::node::awaiting::{await_registered, await_settings};
+use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
 use crate::node::parts::Parts;
 use crate::node::reach;
@@ -154,6 +155,7 @@ impl Parts {
             }
             ControlRequest::Seed { vm, folder, import } => self.seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
+            ControlRequest::Heard(_, peer) => heard::answer(node, &peer),
             ControlRequest::Power(_, vm, on) => power(node, vm, on).await,
             ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, node.vms.notes(vm).await),
             ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,

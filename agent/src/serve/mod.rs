@@ -32,6 +32,7 @@ use crate::membership::enrolment::Papers;
 use crate::membership::join;
 use crate::membership::peers;
 use crate::node::Node;
+use crate::node::heard;
 use crate::node::parts::Parts;
 use crate::receive::Receiver;
 use crate::serve::raft_wire::RaftFrame;
@@ -154,6 +155,9 @@ fn who(link: &Link) -> String {
 async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvStream) -> Result<(), FrameError> {
     let node = &services.control.node;
     let caller = link.caller();
+    if let Caller::PeerNode { cap, .. } = caller.as_ref() {
+        heard::record(node, cap);
+    }
     let stream = Stream { alpn: link.alpn(), level: link.level(), send, receive };
     match link.alpn() {
         Alpn::Raft => {

@@ -234,6 +234,8 @@ pub enum ControlRequest {
     Index(Form<3>, VmId, IndexRequest),
     /// Start this VM of yours; with `false`, shut it down.
     Power(Form<3>, VmId, bool),
+    /// When did this peer last send you anything?
+    Heard(Form<4>, crate::id::Fqdn),
 }
 
 /// What the primary's cluster wants of the replica's.
@@ -372,4 +374,6 @@ pub enum ControlAnswer {
     Notes(Form<3>, Vec<Note>),
     /// To Index.
     Index(Form<3>, IndexAnswer),
+    /// To Heard: so many milliseconds ago.
+    Heard(Form<4>, Option<u64>),
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, NodeName, SenderEpoch};
+use crate::id::{Epoch, NodeName, SenderEpoch, UnixMillis};
 use crate::level::Since;
 use crate::message::cycle::{Compared, InFlight, Statistics};
 use crate::message::point::Point;
@@ -20,6 +20,8 @@ pub struct Figures {
     pub sender: Option<SenderFigures>,
     /// What it has sent of it since replication was enabled, whether or not it is the sender now.
     pub traffic: Traffic,
+    /// As a node with a copy: when the oldest byte of its files was last read back, or else written.
+    pub read_back_at: Since<4, Option<UnixMillis>>,
 }
 
 /// The holder's side.

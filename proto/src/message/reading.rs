@@ -82,7 +82,15 @@ impl Note {
 
     /// Whether somebody should act on it. Other notes describe what the VM is, and may stay for ever.
     pub fn is_finding(&self) -> bool {
-        const FINDINGS: [&str; 3] = ["paused_for_room", "guest_frozen", "adapter_unconnected"];
+        const FINDINGS: &[&str] = &[
+            "paused_for_room",
+            "guest_frozen",
+            "adapter_unconnected",
+            "untrusted_definition",
+            "boot_files",
+            "definition_differs",
+            "adapter_own_tap",
+        ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }
 }

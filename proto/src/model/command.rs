@@ -359,6 +359,28 @@ pub enum Command {
     },
     /// Operators were notified of these conditions.
     Notified(Form<3>, super::notified::Notified),
+    /// Says whether the definitions of a primary's VMs are trusted. Its entry is added if there is none.
+    Trust {
+        /// It needs this level.
+        form: Form<4>,
+        /// The entry.
+        primary: PrimaryPattern,
+        /// Whether their paths, programs and devices are used here.
+        trusted: bool,
+        /// The storage location; without one, the primary keeps its own.
+        storage: Option<crate::id::StorageName>,
+        /// The trust group; without one, the primary keeps its own.
+        trust_group: Option<crate::id::TrustGroup>,
+    },
+    /// Retains the definition that a VM had here, if this cluster is its home.
+    RetainDefinition {
+        /// It needs this level.
+        form: Form<4>,
+        /// The VM.
+        vm: VmId,
+        /// What it was.
+        definition: Box<super::HomeDefinition>,
+    },
 }
 
 /// What a command gave.

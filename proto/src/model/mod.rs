@@ -10,6 +10,7 @@ mod branch;
 mod cap_address;
 mod command;
 mod compression;
+mod home;
 mod member;
 mod network;
 pub mod notified;
@@ -27,11 +28,12 @@ pub use branch::{Return, Rival, Side};
 pub use cap_address::CapAddress;
 pub use command::{Answer, Command, Outcome, Proposal};
 pub use compression::Compression;
+pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
 pub use network::{NetworkChange, NetworkRule};
 pub use promotion::{
-    Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, PointName, Promotion, PromotionId,
-    PromotionState, TestRun,
+    Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, LossIfDied, PointName, Promotion,
+    PromotionId, PromotionState, TestRun,
 };
 pub use relationship::{Frequency, Handover, Joiner, Primary, Replica, Stop};
 pub use right::{Right, UnknownRight};

@@ -10,6 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, Position, Root, UnixMillis};
+use crate::level::Since;
 use crate::model::{Return, Right, Rival, Side};
 use crate::refusal::Refusal;
 
@@ -108,6 +109,15 @@ pub struct Loss {
     pub bytes: u64,
 }
 
+/// What a failover gives up if the primary's site died when it fell silent, and so has written nothing since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LossIfDied {
+    /// When it fell silent, by a clock of the replica's cluster.
+    pub at: UnixMillis,
+    /// The age of the chosen point then, in milliseconds.
+    pub millis: u64,
+}
+
 /// A test failover: a copy of the VM from a point, beside the replication that goes on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRun {
@@ -184,6 +194,8 @@ pub enum FailoverStep {
         point: PointName,
         /// What that gives up.
         loss: Loss,
+        /// What it gives up if the primary's site is dead; `None` if that site was not known to be silent.
+        if_died: Since<4, Option<LossIfDied>>,
     },
     /// R: the holder asks whether it may start the VM now.
     Start {

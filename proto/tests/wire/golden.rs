@@ -31,10 +31,10 @@ use landfall_proto::message::reading::{CopyProgress, DiskReading, GuestFreeze, N
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
-    DepartureState, DiskSpec, FailoverKind, FailoverStep, Family, Found, Frequency, HandOff, Handover, Joiner, Launch,
-    LaunchImage, LogMark, Loss, Member, MemberList, NetworkChange, NetworkRule, Outcome, Peer, PointName, Primary,
-    Promotion, PromotionId, PromotionState, Proposal, Replica, Return, Right, Rival, Side, Stop, Succession, TestRun,
-    Ticket, TicketKind, Timing, VmSpec,
+    DepartureState, DiskSpec, FailoverKind, FailoverStep, Family, Found, Frequency, HandOff, Handover, HomeDefinition,
+    Joiner, Launch, LaunchImage, LogMark, Loss, LossIfDied, Member, MemberList, NetworkChange, NetworkRule, Outcome,
+    Peer, PointName, Primary, Promotion, PromotionId, PromotionState, Proposal, Replica, Return, Right, Rival, Side,
+    Stop, Succession, TestRun, Ticket, TicketKind, Timing, VmSpec,
 };
 use landfall_proto::refusal::{Class, Refusal};
 use serde::Serialize;
@@ -427,7 +427,20 @@ fn commands() -> Vec<Command> {
     commands.extend(ca_commands());
     commands.push(Command::HalfEnded { vm: vm_id, cap: cap(), at: Position::new(3, 71) });
     commands.extend(second_level());
+    commands.extend(fourth_level());
     commands
+}
+
+fn fourth_level() -> [Command; 3] {
+    let definition = Box::new(HomeDefinition { left_by: promotion_id(), node: node("p1"), xml: "<domain/>".into() });
+    let AuthorizationEntry { primary, storage, .. } = entry();
+    let (loss, if_died) = (Loss { millis: 1500, bytes: 4096 }, LossIfDied { at: UnixMillis(9), millis: 700 });
+    let (epoch, id, point, if_died) = (epoch(4), promotion_id(), point_name(), Since(Some(if_died)));
+    [
+        Command::RetainDefinition { form: Form, vm: vm(), definition },
+        Command::Trust { form: Form, primary, trusted: true, storage: Some(storage), trust_group: None },
+        Command::Failover { vm: vm(), step: Box::new(FailoverStep::Promote { epoch, id, point, loss, if_died }) },
+    ]
 }
 
 fn second_level() -> [Command; 7] {
@@ -484,7 +497,7 @@ fn failover_steps() -> Vec<FailoverStep> {
     vec![
         FailoverStep::Test { epoch, id, point },
         FailoverStep::EndTest { id },
-        FailoverStep::Promote { epoch, id, point, loss: Loss { millis: 1500, bytes: 4096 } },
+        FailoverStep::Promote { epoch, id, point, loss: Loss { millis: 1500, bytes: 4096 }, if_died: Since(None) },
         FailoverStep::Start { id },
         FailoverStep::Complete { id },
         FailoverStep::Withdraw { id },
@@ -681,6 +694,7 @@ fn control_requests() {
         ControlRequest::VmsAfter(Form, Some(vm())),
         ControlRequest::Notes(Form, Some(vm())),
         ControlRequest::Power(Form, vm(), true),
+        ControlRequest::Heard(Form, cap()),
         ControlRequest::Index(Form, vm(), IndexRequest::Roots(Root([1; 32]))),
         ControlRequest::Index(
             Form,
@@ -746,7 +760,10 @@ fn control_answers() {
         ControlAnswer::Stored(Form, stored_files(), true),
         ControlAnswer::VmsAfter(Form, vec![local_vm()], true),
     ];
-    check_all("control_answer", &[&answers[..], &answers_of_level_3()].concat());
+    check_all(
+        "control_answer",
+        &[&answers[..], &answers_of_level_3(), &[ControlAnswer::Heard(Form, Some(1500))]].concat(),
+    );
 }
 
 fn answers_of_level_3() -> Vec<ControlAnswer> {
@@ -780,6 +797,13 @@ fn an_older_agent_gets_figures_without_what_level_3_has_added() {
     assert_eq!(older, with(Consistency::Crash, ReadingFigures::default()));
     assert_eq!(codec::level_of(&codec::encode(&Consistency::Application).unwrap()), Level(3));
     check("sender_figures", &[new]);
+}
+
+#[test]
+fn an_older_agent_gets_figures_without_what_level_4_has_added() {
+    let new = Figures { read_back_at: Since(Some(UnixMillis(9))), ..Figures::default() };
+    assert_eq!(codec::decode::<Figures>(&codec::encode_answer(&new, Level(3)).unwrap()).unwrap(), Figures::default());
+    check("figures", &[new]);
 }
 
 fn local_vm() -> LocalVm {
@@ -880,6 +904,7 @@ fn figures() -> Figures {
         reading: Since::default(),
     };
     Figures {
+        read_back_at: Since(None),
         holder: Some(holder),
         sender: Some(sender),
         traffic: Traffic { sent_bytes: 1 << 36, wire_bytes: 1 << 35 },

@@ -113,7 +113,8 @@ pub const DECLARATIONS: &[Declaration] = &[
         default: Some("false"),
         hyper_v: "ReplicationAllowedFromAnyServer",
         prose: "Whether every paired cluster may replicate here. Their replicas get the trust group DEFAULT and go to \
-                default_storage_location, which must be set; the authorization table then takes no entries.",
+                default_storage_location, which must be set; an entry of the authorization table then only says whether a \
+                primary is trusted.",
     },
     Declaration {
         key: "default_storage_location",

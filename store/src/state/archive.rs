@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use landfall_proto::id::{Fqdn, MemberId, Position, Revision, VmId};
+use landfall_proto::id::{Fqdn, MemberId, Position, PrimaryPattern, Revision, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
-    Adapter, Addresses, Answer, AuthorizationEntry, Departure, Found, LogMark, Member, NetworkRule, Peer, Primary,
-    Promotion, PromotionId, Replica, Return, Rival, TestRun, Ticket, UnknownRight,
+    Adapter, Addresses, Answer, AuthorizationEntry, Departure, Found, HomeDefinition, LogMark, LossIfDied, Member,
+    NetworkRule, Peer, Primary, Promotion, PromotionId, Replica, Return, Rival, TestRun, Ticket, UnknownRight,
 };
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +79,9 @@ enum Row {
     Home(VmId, Vec<Adapter>),
     Level(Form<2>, Level),
     Notified(Form<3>, Notified),
+    Trusted(Form<4>, PrimaryPattern),
+    LossIfDied(Form<4>, VmId, LossIfDied),
+    HomeDefinition(Form<4>, VmId, Box<HomeDefinition>),
 }
 
 impl State {
@@ -108,6 +111,7 @@ impl State {
         let values = self.settings.values.iter().map(|(key, value)| Row::Value(key.clone(), value.clone()));
         let changes = self.settings.history.iter().map(|row| Row::Change(Box::new(SettingsChange::clone(row))));
         let entries = self.authorization.values().map(|row| Row::Authorization(Box::new(row.clone())));
+        let entries = entries.chain(self.trusted.iter().map(|(primary, ())| Row::Trusted(Form, primary.clone())));
         let peers = self.peers.values().map(|row| Row::Peer(Box::new(row.clone())));
         let replicas = self.replicas.values().map(|row| Row::Replica(Box::new(row.clone())));
         let primaries = self.primaries.values().map(|row| Row::Primary(Box::new(row.clone())));
@@ -141,6 +145,7 @@ impl State {
             .chain(entries)
             .chain(peers);
         let promotions = self.promotions.iter().map(|(vm, row)| Row::Promotion(*vm, Box::new(row.clone())));
+        let promotions = promotions.chain(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(Form, *vm, *row)));
         let tests = self.tests.iter().map(|(vm, row)| Row::Test(*vm, Box::new(row.clone())));
         let departures = self.departures.iter().map(|(vm, row)| Row::Departure(*vm, Box::new(row.clone())));
         let floors = self.hand_off_floors.iter().map(|((vm, from), at)| Row::Floor(*vm, from.clone(), *at));
@@ -158,7 +163,9 @@ impl State {
             Row::NetworkRule(Box::new(NetworkRule { peer: peer.clone(), from: *from, to: *to }))
         });
         let homes = self.homes.iter().map(|(vm, adapters)| Row::Home(*vm, adapters.clone()));
-        let vms = replicas.chain(primaries).chain(farewells).chain(homes);
+        let definitions =
+            self.home_definitions.iter().map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into()));
+        let vms = replicas.chain(primaries).chain(farewells).chain(homes).chain(definitions);
         cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules)
     }
 
@@ -195,6 +202,8 @@ impl State {
             Row::Value(key, value) => drop(self.settings.values.insert(key, value)),
             Row::Change(row) => self.settings.history.push_back(Arc::new(*row)),
             Row::Authorization(row) => self.authorization.put(row.primary.clone(), *row),
+            Row::Trusted(_, primary) => self.trusted.put(primary, ()),
+            Row::LossIfDied(_, vm, loss) => self.losses_if_died.put(vm, loss),
             Row::Peer(row) => self.peers.put(row.list.cap.clone(), *row),
             Row::Replica(row) => self.replicas.put(row.vm.id, *row),
             Row::Primary(row) => self.primaries.put(row.vm.id, *row),
@@ -214,6 +223,7 @@ impl State {
             Row::Notified(_, notified) => self.notified = notified.into(),
             Row::Level(_, level) => self.level = level,
             Row::Home(vm, adapters) => self.homes.put(vm, adapters),
+            Row::HomeDefinition(_, vm, row) => self.home_definitions.put(vm, *row),
             Row::Mark(member, mark) => self.marks.put(member, mark),
             Row::UnknownRight(vm, mark) => self.unknown_rights.put(vm, mark),
             Row::Session { id, forgotten, used } => {

@@ -1,7 +1,7 @@
 //! The authorization table, and which relationships stand without authorization or peer.
 //!
 //! An exact name goes before a wildcard, a longer wildcard before a shorter. While any server is allowed the table is
-//! not asked: trust group `DEFAULT`, default storage location.
+//! not asked: trust group `DEFAULT`, default storage location. It still says who is trusted.
 
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName, TrustGroup, VmId};
 use landfall_proto::model::{Answer, AuthorizationEntry, Outcome, Replica, Stop};
@@ -12,6 +12,9 @@ use crate::limits;
 
 /// The trust group of replicas while any server is allowed.
 const ANY_SERVER_GROUP: &str = "DEFAULT";
+
+/// The storage location of an entry that names none.
+const DEFAULT_STORAGE: &str = "default";
 
 /// What a primary is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,20 +72,66 @@ impl State {
         matching.max_by_key(|entry| (entry.primary.is_exact(), entry.primary.as_str().len()))
     }
 
+    /// Whether the paths, programs and devices in the definitions of `primary`'s VMs may be used on this cluster's hosts.
+    pub fn is_trusted(&self, primary: &Fqdn) -> bool {
+        self.entry_of(primary).is_some_and(|entry| self.trusted.contains(&entry.primary))
+    }
+
+    /// The entry that changes nothing for `primary`: its own, or one with what it gets without an entry.
+    pub fn present_entry(&self, primary: &PrimaryPattern) -> Result<AuthorizationEntry, Refusal> {
+        let settings = self.resolved_settings();
+        let any = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
+        let covering = || self.entry_of(&primary.as_str().parse().ok()?).filter(|_| any.is_none());
+        let (storage, trust_group) = match self.authorization.get(primary).or_else(covering) {
+            Some(entry) => (entry.storage.clone(), entry.trust_group.clone()),
+            None => (any.map_or_else(|| DEFAULT_STORAGE.parse(), Ok)?, ANY_SERVER_GROUP.parse()?),
+        };
+        Ok(AuthorizationEntry { primary: primary.clone(), storage, trust_group })
+    }
+
+    /// Adds or replaces an entry, which is not trusted.
     pub(super) fn authorize(&mut self, entry: &AuthorizationEntry) -> Answer {
-        if self.resolved_settings().allowed_from_any_server {
-            let message = "every paired cluster may replicate here, so the authorization table takes no entries";
-            return Err(Refusal::new(Class::Refused, "any_server_allowed", message)
-                .field("allowed_from_any_server")
-                .remedy(
-                    "no entry is needed; to use the table, run `landfall settings set allowed_from_any_server=false`: \
-                     only primaries with an entry then replicate here, and all others stop until they have one",
-                ));
+        self.refuse_any_server()?;
+        self.put_entry(entry, false)
+    }
+
+    pub(super) fn trust(
+        &mut self,
+        primary: &PrimaryPattern,
+        trusted: bool,
+        storage: Option<&StorageName>,
+        trust_group: Option<&TrustGroup>,
+    ) -> Answer {
+        if storage.is_some() || trust_group.is_some() {
+            self.refuse_any_server()?;
         }
+        let present = self.present_entry(primary)?;
+        let storage = storage.cloned().unwrap_or(present.storage);
+        let trust_group = trust_group.cloned().unwrap_or(present.trust_group);
+        self.put_entry(&AuthorizationEntry { primary: present.primary, storage, trust_group }, trusted)
+    }
+
+    fn refuse_any_server(&self) -> Result<(), Refusal> {
+        if !self.resolved_settings().allowed_from_any_server {
+            return Ok(());
+        }
+        let message = "every paired cluster may replicate here, so an entry can only say whether a primary is trusted";
+        Err(Refusal::new(Class::Refused, "any_server_allowed", message).field("allowed_from_any_server").remedy(
+            "no entry is needed, and --trusted works without other options; to use the table, run `landfall settings \
+             set allowed_from_any_server=false`: only primaries with an entry then replicate here, and all others \
+             stop until they have one",
+        ))
+    }
+
+    fn put_entry(&mut self, entry: &AuthorizationEntry, trusted: bool) -> Answer {
         if !self.authorization.contains(&entry.primary) {
             Self::room(self.authorization.len(), limits::AUTHORIZATION_ENTRIES, "authorization entries")?;
         }
         self.authorization.put(entry.primary.clone(), entry.clone());
+        match trusted {
+            true => self.trusted.put(entry.primary.clone(), ()),
+            false => drop(self.trusted.take(&entry.primary)),
+        }
         // An entry that replaced one of another trust group can stop replicas, too.
         let stopped = self.reconcile_stops();
         Ok(if stopped.is_empty() { Outcome::Done } else { Outcome::Stopped(stopped) })
@@ -94,6 +143,7 @@ impl State {
                 .field("primary")
                 .remedy("`landfall authorization list` shows the entries; give one exactly as it is listed"));
         }
+        self.trusted.take(pattern);
         Ok(Outcome::Stopped(self.reconcile_stops()))
     }
 
@@ -145,12 +195,12 @@ impl State {
 
     fn replica_stop(&self, replica: &Replica, any: bool) -> Option<Stop> {
         let entries = || self.authorization.values();
-        let trusted = |entry: &AuthorizationEntry| {
+        let allows = |entry: &AuthorizationEntry| {
             entry.trust_group == replica.trust_group && entry.primary.matches(&replica.primary)
         };
         if !self.peers.contains(&replica.primary) {
             Some(Stop::PeerRemoved)
-        } else if any || entries().any(trusted) {
+        } else if any || entries().any(allows) {
             None
         } else {
             Some(Stop::AuthorizationRemoved)

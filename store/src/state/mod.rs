@@ -34,9 +34,9 @@ use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, PrimaryPattern, Rev
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
-    Adapter, Addresses, Answer, AuthorizationEntry, CapAddress, Command, Departure, Found, LogMark, Member, MemberList,
-    Outcome, Peer, Primary, Promotion, PromotionId, Proposal, Replica, Return, Rival, Subnet, TestRun, Ticket, Timing,
-    UnknownRight,
+    Adapter, Addresses, Answer, AuthorizationEntry, CapAddress, Command, Departure, Found, HomeDefinition, LogMark,
+    LossIfDied, Member, MemberList, Outcome, Peer, Primary, Promotion, PromotionId, Proposal, Replica, Return, Rival,
+    Subnet, TestRun, Ticket, Timing, UnknownRight,
 };
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -91,6 +91,8 @@ pub struct State {
     pub settings: SettingsState,
     /// The authorization table.
     pub authorization: Table<PrimaryPattern, AuthorizationEntry>,
+    /// The entries of that table whose primaries' definitions are trusted: see [`State::is_trusted`].
+    pub trusted: Table<PrimaryPattern, ()>,
     /// Paired clusters, by CAP.
     pub peers: Table<Fqdn, Peer>,
     /// Replicas kept here.
@@ -105,6 +107,8 @@ pub struct State {
     pub sessions: Table<u128, Session>,
     /// Replicas that are failed over.
     pub promotions: Table<VmId, Promotion>,
+    /// What the promotions that began while the primary's site was silent gave up, if that site was dead.
+    pub losses_if_died: Table<VmId, LossIfDied>,
     /// Test failovers.
     pub tests: Table<VmId, TestRun>,
     /// VMs of this cluster that are failed over as planned.
@@ -115,6 +119,8 @@ pub struct State {
     pub failover_addresses: Table<(VmId, String), Addresses>,
     /// The adapters of VMs whose home is here, as each had them when it left last; empty as long as it never has.
     pub homes: Table<VmId, Vec<Adapter>>,
+    /// The definitions that those VMs had when they left last.
+    pub home_definitions: Table<VmId, HomeDefinition>,
     /// Of each peer's subnets the one that stands for it here.
     pub network_rules: Table<(Fqdn, Subnet), Subnet>,
     /// The promotion under which the primary of a VM runs, here or at the other cluster; none as it was first enabled.
@@ -202,6 +208,9 @@ impl State {
             Command::Remove(member) => self.remove_member(entry, *member),
             Command::Set { changes, expect, by } => self.set(entry, changes, *expect, by),
             Command::Authorize(row) => self.authorize(row),
+            Command::Trust { form: _, primary, trusted, storage, trust_group } => {
+                self.trust(primary, *trusted, storage.as_ref(), trust_group.as_ref())
+            }
             Command::Deauthorize(pattern) => self.deauthorize(pattern),
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),
             Command::Relist(list) => self.relist(entry, list),
@@ -248,6 +257,7 @@ impl State {
             Command::Resync(vm) => self.resync(entry, *vm),
             Command::Failover { vm, step } => self.failover(entry, *vm, step),
             Command::Network(change) => self.change_network(change),
+            Command::RetainDefinition { form: _, vm, definition } => self.retain_definition(*vm, definition),
             Command::Yield(member) => self.yield_cap(*member),
             Command::Drain { member, on } => self.drain(entry, *member, *on),
             Command::Mark(marks) => Ok(self.mark(marks)),
@@ -342,3 +352,5 @@ mod right_tests;
 mod sibling_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod trust_tests;

@@ -6,7 +6,8 @@
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{
-    Adapter, AdapterKind, AddressList, Addresses, Answer, Family, NetworkChange, NetworkRule, Outcome, Subnet, VmSpec,
+    Adapter, AdapterKind, AddressList, Addresses, Answer, Family, HOME_DEFINITION_MAX, HomeDefinition, NetworkChange,
+    NetworkRule, Outcome, Subnet, VmSpec,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -125,6 +126,23 @@ impl State {
         }
     }
 
+    /// The definition that `vm` had when it last left this cluster, its home.
+    pub fn home_definition(&self, vm: VmId) -> Option<&HomeDefinition> {
+        self.home_definitions.get(&vm)
+    }
+
+    pub(super) fn retain_definition(&mut self, vm: VmId, definition: &HomeDefinition) -> Answer {
+        let bytes = definition.xml.len();
+        if bytes > HOME_DEFINITION_MAX {
+            let message = format!("the definition of VM {vm} has {bytes} bytes; a cluster keeps {HOME_DEFINITION_MAX}");
+            return Err(Refusal::new(Class::Refused, "too_large", message).field("definition"));
+        }
+        if self.homes.contains(&vm) {
+            self.home_definitions.put(vm, definition.clone());
+        }
+        Ok(Outcome::Done)
+    }
+
     /// The VM as it is once it is home again: what its adapters had at the other site stays there. What they were given here
     /// instead is committed when its sender has seen it.
     pub(super) fn at_home(&self, mut vm: VmSpec) -> VmSpec {
@@ -146,6 +164,7 @@ impl State {
             self.failover_addresses.take(&(vm, name));
         }
         self.homes.take(&vm);
+        self.home_definitions.take(&vm);
     }
 
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {

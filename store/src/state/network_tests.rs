@@ -191,7 +191,13 @@ fn leaves(bench: &mut Bench, number: u128) {
 /// It is failed over to here, and the replication reversed.
 fn comes(bench: &mut Bench, number: u128) {
     let (id, epoch) = (PromotionId(number), bench.replica(1).epoch);
-    bench.ok(step(FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default() }));
+    bench.ok(step(FailoverStep::Promote {
+        epoch,
+        id,
+        point: POINT,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    }));
     bench.ok(step(FailoverStep::Complete { id }));
     bench.ok(step(FailoverStep::Reverse { id }));
     bench.ok(step(FailoverStep::Reversed { id }));
@@ -264,4 +270,25 @@ fn a_snapshot_has_addresses_and_rules() {
     bench.ok(rule('p', "fd00:1::/48", "fd00:9::/48"));
     let read = State::from_archive(&bench.state.archive().unwrap()).unwrap();
     assert_eq!(read, bench.state);
+}
+
+#[test]
+fn a_definition_is_retained_at_the_home_of_its_vm_alone_and_goes_with_it() {
+    use landfall_proto::model::{HOME_DEFINITION_MAX, HomeDefinition};
+    let of = |bytes| HomeDefinition { left_by: PromotionId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
+    let retain =
+        |bytes| Command::RetainDefinition { form: Default::default(), vm: vm(1).id, definition: Box::new(of(bytes)) };
+    let mut away = ready();
+    away.ok(retain(9));
+    assert_eq!(away.state.home_definition(vm(1).id), None);
+
+    let (mut home, _) = Bench::ready();
+    home.ok(enables(spec(1)));
+    leaves(&mut home, 1);
+    home.ok(retain(HOME_DEFINITION_MAX));
+    assert_eq!(home.refused(retain(HOME_DEFINITION_MAX + 1)), "too_large");
+    assert_eq!(home.state.home_definition(vm(1).id), Some(&of(HOME_DEFINITION_MAX)));
+    assert_eq!(State::from_archive(&home.state.archive().unwrap()).unwrap(), home.state);
+    home.ok(Command::RemoveReplica { vm: vm(1).id, primary: None });
+    assert_eq!(home.state.home_definition(vm(1).id), None);
 }

@@ -42,10 +42,14 @@ impl State {
         match step {
             FailoverStep::Test { epoch, id, point } => self.begin_test(entry, vm, *epoch, *id, *point),
             FailoverStep::EndTest { id } => self.end_test(vm, *id),
-            FailoverStep::Promote { epoch, id, point, loss } => {
+            FailoverStep::Promote { epoch, id, point, loss, if_died } => {
                 let new =
                     NewPromotion { id: *id, kind: FailoverKind::Unplanned, point: *point, order: None, loss: *loss };
-                self.promote(entry, vm, *epoch, new).map(|()| Outcome::Done)
+                self.promote(entry, vm, *epoch, new)?;
+                if let Some(loss) = if_died.0 {
+                    self.losses_if_died.put(vm, loss);
+                }
+                Ok(Outcome::Done)
             }
             FailoverStep::Start { id } => self.may_start(vm, *id),
             FailoverStep::Complete { id } => self.complete(vm, *id),
@@ -192,6 +196,11 @@ impl State {
         Ok(())
     }
 
+    pub(super) fn forget_promotion(&mut self, vm: VmId) {
+        self.promotions.take(&vm);
+        self.losses_if_died.take(&vm);
+    }
+
     pub(super) fn require_promotion(&self, vm: VmId, id: PromotionId) -> Result<&Promotion, Refusal> {
         self.promotions.get(&vm).filter(|promotion| promotion.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, "no_failover", format!("there is no failover {id} of VM {vm}"))
@@ -260,14 +269,14 @@ impl State {
             let message = format!("the failover of VM {vm} is not being taken back");
             return Err(Refusal::new(Class::Refused, "not_withdrawing", message).field("vm"));
         }
-        self.promotions.take(&vm);
+        self.forget_promotion(vm);
         Ok(Outcome::Done)
     }
 
     /// No node will report that the VM has been stopped: the failover is over however far it was.
     fn give_up(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
-            self.promotions.take(&vm);
+            self.forget_promotion(vm);
         }
         Ok(Outcome::Done)
     }

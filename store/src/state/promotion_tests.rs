@@ -21,7 +21,13 @@ fn step(step: FailoverStep) -> Command {
 }
 
 fn promote(epoch: Epoch, number: u128) -> Command {
-    step(FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default() })
+    step(FailoverStep::Promote {
+        epoch,
+        id: id(number),
+        point: POINT,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    })
 }
 
 fn replicated() -> (Bench, [MemberId; 3], Epoch) {

@@ -128,7 +128,7 @@ impl State {
             // They are new images: the node that sends them says what they are.
             formats: Since::default(),
         };
-        self.promotions.take(&vm);
+        self.forget_promotion(vm);
         self.replicas.take(&vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
@@ -149,7 +149,7 @@ impl State {
         }
         let detached = self.lineages.keys().filter(|vm| self.is_detached(**vm)).count();
         Self::room(detached, limits::DETACHED, "VMs of clusters that were given up")?;
-        self.promotions.take(&vm);
+        self.forget_promotion(vm);
         self.tests.take(&vm);
         self.replicas.take(&vm);
         self.forget_lineage(vm);

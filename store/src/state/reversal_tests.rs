@@ -53,7 +53,13 @@ fn only_a_final_failover_is_reversed_and_then_it_is_not_taken_back() {
     let mut r = replica();
     assert_eq!(r.refused(step(FailoverStep::Reverse { id: id(1) })), "no_failover");
     let epoch = r.replica(VM).epoch;
-    r.ok(step(FailoverStep::Promote { epoch, id: id(1), point: POINT, loss: Loss::default() }));
+    r.ok(step(FailoverStep::Promote {
+        epoch,
+        id: id(1),
+        point: POINT,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    }));
     assert_eq!(r.refused(step(FailoverStep::Reverse { id: id(1) })), "not_completed");
     assert_eq!(r.refused(step(FailoverStep::Reversed { id: id(1) })), "not_reversing");
     r.ok(step(FailoverStep::Complete { id: id(1) }));
@@ -117,7 +123,13 @@ fn a_replica_that_is_placed_anew_descends_from_the_promotion_that_its_primary_ru
     r.ok(placed(&r, Some(id(5))));
     let epoch = r.replica(VM).epoch;
     r.ok(Command::Acknowledged { vm: it(), epoch });
-    r.ok(step(FailoverStep::Promote { epoch, id: id(6), point: POINT, loss: Loss::default() }));
+    r.ok(step(FailoverStep::Promote {
+        epoch,
+        id: id(6),
+        point: POINT,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    }));
     assert_eq!(r.state.promotions.get(&it()).unwrap().parent, Some(id(5)));
 }
 
@@ -125,7 +137,13 @@ fn a_replica_that_is_placed_anew_descends_from_the_promotion_that_its_primary_ru
 fn a_final_failover_is_detached_and_no_replica_is_placed_beside_it() {
     let mut r = replica();
     let epoch = r.replica(VM).epoch;
-    r.ok(step(FailoverStep::Promote { epoch, id: id(1), point: POINT, loss: Loss::default() }));
+    r.ok(step(FailoverStep::Promote {
+        epoch,
+        id: id(1),
+        point: POINT,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    }));
     assert_eq!(r.refused(step(FailoverStep::Detach { id: id(1) })), "not_completed");
     r.ok(step(FailoverStep::Complete { id: id(1) }));
     assert_eq!(r.refused(step(FailoverStep::Detach { id: id(2) })), "no_failover");

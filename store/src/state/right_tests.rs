@@ -131,7 +131,7 @@ fn nothing_is_started_taken_or_declined_until_the_right_is_known() {
     let order = Position::new(0, 50);
     let (from, point) = (cap('p'), POINT);
     for refused in [
-        FailoverStep::Promote { epoch, id: id(1), point, loss: Loss::default() },
+        FailoverStep::Promote { epoch, id: id(1), point, loss: Loss::default(), if_died: Default::default() },
         FailoverStep::Start { id: id(1) },
         FailoverStep::Take { epoch, id: id(1), order, from: from.clone(), point },
         FailoverStep::Decline { id: id(1), order, from },

@@ -19,7 +19,7 @@ use super::answer::{Refused, json};
 use super::ask::{Ask, Named, Parameters, Report};
 use super::feed::{self, Feed};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
-use crate::shapes::authorization::Authorization;
+use crate::shapes::authorization::{Authorization, AuthorizationTrust};
 use crate::shapes::broker::BrokerMove;
 use crate::shapes::ca::ClusterRotateCa;
 use crate::shapes::cluster::{ClusterInit, ClusterJoin, ClusterLeave, ClusterRecover};
@@ -113,8 +113,11 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
         .route("/v1/settings", get(settings_show).patch(settings_set))
         .route("/v1/settings/history", get(settings_history))
         .route("/v1/settings/watch", get(settings_watch))
-        .route("/v1/authorizations", get(authorization_list).post(authorization_add))
-        .route("/v1/authorizations/{primary}", get(authorization_preview).delete(authorization_remove))
+        .route("/v1/authorizations", get(authorization_status).post(authorization_add))
+        .route(
+            "/v1/authorizations/{primary}",
+            get(authorization_preview).patch(authorization_trust).delete(authorization_remove),
+        )
         .route("/v1/peers", get(peer_list).post(peer_accept))
         .route("/v1/peers/invite", post(peer_invite))
         .route("/v1/peers/{cap}", axum::routing::delete(peer_remove))
@@ -222,8 +225,8 @@ macro_rules! named_and_awaited {
 }
 
 plain! {
-    cluster_status; token_list; node_list; broker_status; settings_show; settings_history; authorization_list; peer_list;
-    vm_list; vm_stop_all; network_map_list; storage_list;
+    cluster_status; token_list; node_list; broker_status; settings_show; settings_history; authorization_status;
+    peer_list; vm_list; vm_stop_all; network_map_list; storage_list;
 }
 
 asked! {
@@ -253,7 +256,7 @@ named! {
 named_and_asked! {
     vm_enable(VmEnable); vm_set(VmSet); vm_move(VmMove); vm_seed(SeedRequest); point_export(PointExport);
     point_diff(PointDiff); point_verify(PointVerify); failover(FailoverRequest); network_set(NetworkSet);
-    network_clear(NetworkClear);
+    network_clear(NetworkClear); authorization_trust(AuthorizationTrust);
 }
 
 named_and_awaited! { node_drain; node_remove; vm_disable; }

@@ -5,6 +5,7 @@ use landfall_proto::model::Side;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
+use crate::shapes::loss::LossIfDied;
 use crate::shapes::{Utc, WaitSeconds};
 
 /// What is to be done.
@@ -105,6 +106,9 @@ pub struct FailoverStatus {
     pub started_at: Option<Utc>,
     /// The age of the point when it began.
     pub loss_seconds: Option<u64>,
+    /// The loss if the primary's site is dead; null unless that site is known to be silent when the failover begins.
+    #[serde(default)]
+    pub loss_if_died: Option<LossIfDied>,
     /// Bytes of changes in newer points; what was never sent cannot be known.
     pub loss_bytes: Option<u64>,
     /// The node that does it.
@@ -158,6 +162,9 @@ pub struct FailoverPlan {
     pub node: Option<NodeName>,
     /// How much of the VM's time would be lost.
     pub loss_seconds: Option<u64>,
+    /// The loss if the primary's site is dead; null unless that site is known to be silent when the failover begins.
+    #[serde(default)]
+    pub loss_if_died: Option<LossIfDied>,
     /// Bytes of changes in newer points that would be lost.
     pub loss_bytes: Option<u64>,
     /// The command that would be started, as the primary has it; its images are replaced.

@@ -144,6 +144,14 @@ impl Operations for Fake {
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
         self.called("authorization_add", entry.clone(), entry)
     }
+    async fn authorization_trust(
+        &self,
+        primary: PrimaryPattern,
+        request: AuthorizationTrust,
+    ) -> Result<AuthorizationStatus, Refusal> {
+        let status = AuthorizationStatus { entry: samples::authorization(), trusted: request.trusted };
+        self.called("authorization_trust", (primary, request), status)
+    }
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
         let stopped = AuthorizationRemoved { primary: primary.clone(), stopped: vec![samples::named_vm()] };
         self.called("authorization_preview", primary, stopped)

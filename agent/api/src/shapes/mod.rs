@@ -17,6 +17,7 @@ pub mod event;
 pub mod failover;
 pub mod failure;
 pub mod hex;
+pub mod loss;
 pub mod network;
 pub mod node;
 pub mod notice;

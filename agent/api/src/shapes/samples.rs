@@ -4,6 +4,7 @@
 mod cap_address;
 mod cluster;
 mod doctor;
+mod failover;
 mod network;
 mod steering;
 mod storage;
@@ -19,6 +20,7 @@ use landfall_proto::{Class, Refusal};
 pub use self::cap_address::*;
 pub use self::cluster::*;
 pub use self::doctor::*;
+pub use self::failover::*;
 pub use self::network::*;
 pub use self::steering::*;
 pub use self::storage::*;
@@ -198,6 +200,8 @@ pub fn vm_status() -> VmStatus {
         totals: None,
         last_tested_at: None,
         last_verified_at: None,
+        loss_if_died: None,
+        read_back_at: None,
     }
 }
 
@@ -396,52 +400,5 @@ pub fn vm_service_status() -> VmServiceStatus {
             fault: None,
         }],
         pid: 4242,
-    }
-}
-
-pub fn failover_status() -> FailoverStatus {
-    FailoverStatus {
-        uuid: vm(),
-        name: "VirtualMachine_Workload".to_owned(),
-        kind: Some(FailoverWord::Unplanned),
-        step: "running".to_owned(),
-        right_to_run: false,
-        promotion: Some("0f".repeat(16)),
-        point: Some(41),
-        point_verified_at: Some(at()),
-        started_at: Some(at()),
-        loss_seconds: Some(12),
-        loss_bytes: Some(4096),
-        node: Some(name("r1")),
-        run_vm: Some(vm()),
-        parent: None,
-        branch: Some(FailoverBranch {
-            promotion: "0e".repeat(16),
-            at: name("r-broker-cap.contoso.com"),
-            point: 40,
-            since: at(),
-            keep: None,
-        }),
-        branches: vec!["0d".repeat(16)],
-        test: false,
-        fault: None,
-    }
-}
-
-pub fn failover_plan() -> FailoverPlan {
-    FailoverPlan {
-        uuid: vm(),
-        name: "VirtualMachine_Workload".to_owned(),
-        action: FailoverAction::Unplanned,
-        point: Some(41),
-        taken_at: Some(at()),
-        verified_at: None,
-        node: Some(name("r1")),
-        loss_seconds: Some(12),
-        loss_bytes: Some(4096),
-        command: vec!["./guest".to_owned(), "disk.raw".to_owned()],
-        steps: vec!["start the VM".to_owned()],
-        warnings: vec!["p-broker-cap.contoso.com does not answer".to_owned()],
-        blockers: vec![Refusal::new(Class::Refused, "primary_runs", "it runs").into()],
     }
 }

@@ -192,6 +192,7 @@ fn vm_row() -> Value {
         "epoch": 31, "consistency": "crash", "last_point_at": "2025-11-22T18:42:41.250Z", "lag_seconds": 14,
         "recoverable_rpo_seconds": 14, "sent_bytes": 3_145_728, "wire_bytes": 1_200_000,
         "interval_seconds": 30, "copy": null, "totals": null, "last_tested_at": null, "last_verified_at": null,
+        "loss_if_died": null, "read_back_at": null,
     })
 }
 
@@ -404,7 +405,7 @@ fn failovers() {
             "uuid": samples::VM, "name": "VirtualMachine_Workload", "kind": "unplanned", "step": "running",
             "right_to_run": false, "promotion": "0f".repeat(16), "point": 41,
             "point_verified_at": "2025-11-22T18:42:41.250Z", "started_at": "2025-11-22T18:42:41.250Z",
-            "loss_seconds": 12, "loss_bytes": 4096, "node": "r1", "run_vm": samples::VM, "parent": null,
+            "loss_seconds": 12, "loss_if_died": null, "loss_bytes": 4096, "node": "r1", "run_vm": samples::VM, "parent": null,
             "branch": {
                 "promotion": "0e".repeat(16), "at": "r-broker-cap.contoso.com", "point": 40,
                 "since": "2025-11-22T18:42:41.250Z", "keep": null,
@@ -416,7 +417,7 @@ fn failovers() {
         &samples::failover_plan(),
         &json!({
             "uuid": samples::VM, "name": "VirtualMachine_Workload", "action": "unplanned", "point": 41,
-            "taken_at": "2025-11-22T18:42:41.250Z", "verified_at": null, "node": "r1", "loss_seconds": 12, "loss_bytes": 4096,
+            "taken_at": "2025-11-22T18:42:41.250Z", "verified_at": null, "node": "r1", "loss_seconds": 12, "loss_if_died": null, "loss_bytes": 4096,
             "command": ["./guest", "disk.raw"], "steps": ["start the VM"],
             "warnings": ["p-broker-cap.contoso.com does not answer"],
             "blockers": [{"class": "refused", "code": "primary_runs", "message": "it runs", "field": null, "remedy": null}],

@@ -149,6 +149,12 @@ pub struct VmStatus {
     /// At the replica: when a point was last read back and found whole.
     #[serde(default)]
     pub last_verified_at: Option<Utc>,
+    /// At the replica, while the primary's site is silent: the loss if that site is dead.
+    #[serde(default)]
+    pub loss_if_died: Option<super::loss::LossIfDied>,
+    /// At the replica: when the oldest byte of its copies was last read back, or else written.
+    #[serde(default)]
+    pub read_back_at: Option<Utc>,
 }
 
 impl VmStatus {

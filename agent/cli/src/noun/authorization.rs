@@ -9,24 +9,35 @@ use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Table, ToText, joined, printable};
 use landfall_api::client::route;
-use landfall_api::shapes::authorization::{Authorization, AuthorizationRemoved, DEFAULT_TRUST_GROUP};
+use landfall_api::shapes::authorization::{
+    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust, DEFAULT_TRUST_GROUP,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists the primaries that may replicate into this cluster.
     List,
-    /// Allows a primary to replicate into this cluster, or changes its entry. Existing replicas stay where they are.
+    /// Allows a primary to replicate into this cluster, or replaces its entry. Existing replicas stay where they are. At a
+    /// test or a failover, a node of kind directory runs the primary's commands; a node of kind libvirt never does.
     Add {
         /// The primary's CAP, or the FQDN of a standalone server. The first label can be *. Example: *.contoso.com
         primary: PrimaryPattern,
         /// The storage location for its replicas, as named in the nodes' configuration files. Default: default.
         /// Example: --storage ssd
-        #[arg(long, value_name = "NAME", default_value = "default", hide_default_value = true)]
-        storage: StorageName,
+        #[arg(long, value_name = "NAME")]
+        storage: Option<StorageName>,
         /// The trust group of the primary. A replica accepts data only from primaries of its own group. Default:
         /// DEFAULT. Example: --trust-group tenant-a
-        #[arg(long, value_name = "NAME", default_value = DEFAULT_TRUST_GROUP, hide_default_value = true)]
-        trust_group: TrustGroup,
+        #[arg(long, value_name = "NAME")]
+        trust_group: Option<TrustGroup>,
+        /// Lets the paths, programs and devices in the primary's libvirt definitions through. That makes the primary
+        /// root on this cluster's hosts, so use it only between two sites of one owner. The primary keeps its storage
+        /// and trust group unless you name others. Also works under allowed_from_any_server. Default: off.
+        #[arg(long)]
+        trusted: bool,
+        /// Takes --trusted back. The primary keeps its storage and trust group unless you name others. Default: off.
+        #[arg(long, conflicts_with = "trusted")]
+        untrusted: bool,
     },
     /// Removes an entry. Replication stops for the VMs that it allowed, and the command lists them. On a terminal it asks
     /// first if there are any.
@@ -44,11 +55,19 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
-        Verb::List => session.read::<Vec<Authorization>>("/v1/authorizations").await,
-        Verb::Add { primary, storage, trust_group } => {
+        Verb::List => session.read::<Vec<AuthorizationStatus>>("/v1/authorizations").await,
+        Verb::Add { primary, storage, trust_group, trusted, untrusted } if trusted || untrusted => {
+            let path = route(&["authorizations", primary.as_str()]);
+            let request = AuthorizationTrust { trusted, storage, trust_group };
+            let answer = session.ask(Method::PATCH, &path, Some(&request), None, "adding").await?;
+            session.print::<AuthorizationStatus>(&answer)
+        }
+        Verb::Add { primary, storage, trust_group, .. } => {
+            let storage = storage.map_or_else(|| "default".parse(), Ok)?;
+            let trust_group = trust_group.map_or_else(|| DEFAULT_TRUST_GROUP.parse(), Ok)?;
             let entry = Authorization { primary, storage, trust_group };
             let answer = session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?;
-            session.print::<Authorization>(&answer)
+            session.print::<AuthorizationStatus>(&answer)
         }
         Verb::Remove { primary, dry_run, yes } => {
             let path = route(&["authorizations", primary.as_str()]);
@@ -113,17 +132,30 @@ impl ToText for WouldStop {
     }
 }
 
-impl ToText for Authorization {
+impl ToText for AuthorizationStatus {
     fn text(&self, style: &Style) -> String {
-        vec![self.clone()].text(style)
+        let trust = match self.trusted {
+            true => {
+                "It is trusted: the paths, programs and devices in its definitions are used, which makes it root here."
+            }
+            false => {
+                "Paths, programs and devices in its definitions are left out; --trusted lets them through, as root."
+            }
+        };
+        format!(
+            "{}At a failover, a node of kind directory runs this primary's commands; a node of kind libvirt never does.\n\
+             {trust}\n",
+            vec![self.clone()].text(style)
+        )
     }
 }
 
-impl ToText for Vec<Authorization> {
+impl ToText for Vec<AuthorizationStatus> {
     fn text(&self, style: &Style) -> String {
-        let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP"]);
-        for entry in self {
-            table.row([entry.primary.to_string(), entry.storage.to_string(), entry.trust_group.to_string()]);
+        let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP", "TRUSTED"]);
+        for AuthorizationStatus { entry, trusted } in self {
+            let trusted = if *trusted { "yes" } else { "no" }.to_owned();
+            table.row([entry.primary.to_string(), entry.storage.to_string(), entry.trust_group.to_string(), trusted]);
         }
         table.text(style)
     }

@@ -11,6 +11,7 @@ use crate::style::Style;
 use crate::table::{Facts, ToText, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
+use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 
 #[derive(Debug, Subcommand)]
@@ -298,7 +299,8 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
         return Ok(request);
     }
     let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
-        format!("all that {} has written after {at}, which was {} ago", plan.name, crate::amount::seconds(age))
+        let lost = loss::text(age, plan.loss_if_died, crate::amount::seconds);
+        format!("all that {} has written after {at}: {lost}", plan.name)
     });
     let facts = Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings);
     let console = session.console();
@@ -346,7 +348,7 @@ impl ToText for FailoverStatus {
                 .fact("point", or_dash(self.point))
                 .fact("point verified", or_dash(verified))
                 .fact("started", or_dash(self.started_at))
-                .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
+                .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
                 .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
                 .fact("node", or_dash(self.node.as_ref()))
                 .fact("runs as", or_dash(self.run_vm))
@@ -370,7 +372,7 @@ impl ToText for FailoverPlan {
             .fact("taken", or_dash(self.taken_at))
             .fact("verified", self.verified_at.map_or_else(|| UNVERIFIED.to_owned(), |at| at.to_string()))
             .fact("node", or_dash(self.node.as_ref()))
-            .fact("loss", self.loss_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s")))
+            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
             .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
             .fact("command", self.command.join(" "));
         for (number, step) in self.steps.iter().enumerate() {
@@ -384,6 +386,10 @@ impl ToText for FailoverPlan {
         }
         text.text(style)
     }
+}
+
+fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
+    or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
 }
 
 /// Only what was received and is not used can be counted; what the VM wrote after that is not known here.

@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
+use landfall_api::shapes::loss;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
@@ -37,10 +38,14 @@ impl Whole {
 
     /// What the loss of a site would cost now.
     pub(super) fn exposure(&self) -> String {
-        match self.vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
+        let exposed = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
+        match exposed.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None => "no VM is being replicated".to_owned(),
-            Some((u64::MAX, name)) => format!("no recovery point of {name} is known here"),
-            Some((age, name)) => format!("at most {} would be lost ({name})", seconds(age)),
+            Some((u64::MAX, vm)) => format!("no recovery point of {} is known here", vm.name),
+            Some((age, vm)) if vm.loss_if_died.is_some() => {
+                format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, seconds))
+            }
+            Some((age, vm)) => format!("at most {} would be lost ({})", seconds(age), vm.name),
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::loss;
 use landfall_api::shapes::reading::{DiskReading, FreezeStatus};
 use landfall_api::shapes::vm::{
     DiskStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmLocation, VmPower, VmStatus,
@@ -170,7 +171,11 @@ fn facts(vm: &VmStatus) -> Facts {
         .fact("last point", or_dash(vm.last_point_at))
         .fact("consistency", or_dash(vm.consistency.map(|consistency| word(&consistency))))
         .fact("lag", or_dash(vm.lag_seconds.map(seconds)))
-        .fact("recoverable rpo", or_dash(vm.recoverable_rpo_seconds.map(seconds)))
+        .fact(
+            "recoverable rpo",
+            or_dash(vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
+        )
+        .each("oldest byte read", vm.read_back_at)
         .fact("sent", bytes(vm.sent_bytes))
         .fact("on the wire", bytes(vm.wire_bytes))
 }

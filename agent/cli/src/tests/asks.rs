@@ -73,6 +73,9 @@ fn cluster_changes() -> Vec<Ask> {
     let witness = json!({"witness": true, "ttl_seconds": 900, "replaces": "r2"});
     let (id, removed) = (json!("000000000000001f"), json!({"node": "r1", "id": 1}));
     let entry = |group| json!({"primary": "p.contoso.com", "storage": "default", "trust_group": group});
+    let trust = |on: bool, storage: Option<&str>| json!(["p.contoso.com", {"trusted": on, "storage": storage, "trust_group": null}]);
+    let mut trusted = shape(samples::authorization());
+    trusted["trusted"] = true.into();
     let deauthorized = json!({"primary": "*.contoso.com", "stopped": [shape(samples::named_vm())]});
     let code = json!({"code": "lfp1.secret", "expires_at": "2025-11-22T18:42:41.250Z"});
     let (accept, peer) = (json!({"code": "C", "wait_seconds": null}), shape(samples::peer_status()));
@@ -111,6 +114,13 @@ fn cluster_changes() -> Vec<Ask> {
         ("node remove r1 --wait", "node_remove", json!(["r1", 60]), removed),
         ("authorization add p.contoso.com", "authorization_add", entry("DEFAULT"), entry("DEFAULT")),
         ("authorization add P.contoso.com --trust-group T1", "authorization_add", entry("T1"), entry("T1")),
+        ("authorization add p.contoso.com --trusted", "authorization_trust", trust(true, None), trusted),
+        (
+            "authorization add p.contoso.com --untrusted --storage ssd",
+            "authorization_trust",
+            trust(false, Some("ssd")),
+            shape(samples::authorization()),
+        ),
         ("authorization remove *.contoso.com", "authorization_remove", json!("*.contoso.com"), deauthorized.clone()),
         (
             "authorization remove *.contoso.com --yes",

@@ -18,6 +18,7 @@ const LINES: &str = "
     authorization list | authorization remove p-broker-cap.contoso.com
     authorization add p-broker-cap.contoso.com --storage default
     authorization add *.contoso.com --storage default --trust-group T
+    authorization add p.contoso.com --trusted | authorization add p.contoso.com --untrusted
     peer invite | peer accept CODE | peer list | peer remove p-broker-cap.contoso.com
     peer remove p-broker-cap.contoso.com --yes
     vm list | vm show web | vm locate VirtualMachine_Workload | vm disable web --wait

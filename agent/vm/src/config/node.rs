@@ -226,7 +226,10 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
         }
         None => listen,
     };
-    let data_advertise = given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), data_listen.port()));
+    // A router forwards two neighbouring ports to two neighbouring ports.
+    let next = advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
+    let data_advertise =
+        given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next.unwrap_or(data_listen.port())));
     if data_advertise == advertise && data_listen.port() != listen.port() {
         let problem = format!("'{data_advertise}' is the same address as advertise '{advertise}'");
         top.fault("data_advertise", &problem, "use different addresses for control and data");

@@ -119,6 +119,10 @@ impl Node {
         if let Some(own) = further.get("testing").and_then(toml::Value::as_table) {
             testing.extend(own.clone());
         }
+        // A test that leads control through a relay, or nowhere, leaves the data port where it is.
+        if further.contains_key("advertise") && !further.contains_key("listen") {
+            config.insert("data_advertise".into(), self.ports().1.to_string().into());
+        }
         config.extend(further);
         config.insert("testing".into(), testing.into());
         config

@@ -41,6 +41,19 @@ fn the_designs_example_resolves_with_its_defaults() {
 }
 
 #[test]
+fn data_is_advertised_at_the_port_after_advertise_unless_it_has_a_port_apart() {
+    let data = |more: &str| {
+        let text =
+            EXAMPLE.replace("advertise = \"10.0.0.11:7443\"\n", &format!("advertise = \"192.0.2.1:7453\"\n{more}\n"));
+        parse(&text).unwrap().data_advertise.to_string()
+    };
+    assert_eq!(data(""), "192.0.2.1:7454");
+    assert_eq!(data("data_listen = \"0.0.0.0:7444\""), "192.0.2.1:7454");
+    assert_eq!(data("data_listen = \"0.0.0.0:9000\""), "192.0.2.1:9000");
+    assert_eq!(data("data_advertise = \"192.0.2.1:1\""), "192.0.2.1:1");
+}
+
+#[test]
 fn every_fault_is_told_at_once_with_its_line() {
     let text = EXAMPLE
         .replace("node = \"r1\"", "node = \"-r1\"")

@@ -1,0 +1,65 @@
+//! When each peer last sent something. A site behind NAT cannot be asked, so this is its only sign of life.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::Fqdn;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::seam::Time;
+
+use crate::node::Node;
+use crate::node::sight;
+use crate::node::targets::control_target;
+
+/// How long another member may take to say when it heard a peer.
+const DEADLINE: Duration = Duration::from_secs(1);
+
+/// The level since which members answer that.
+const ASKED_SINCE: Level = Level(4);
+
+/// What this node has heard: one row for each peer at most. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Heard(Arc<Mutex<BTreeMap<Fqdn, Time>>>);
+
+fn table(node: &Node) -> MutexGuard<'_, BTreeMap<Fqdn, Time>> {
+    node.heard.0.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Records that a listed node of `peer` has just sent something.
+pub fn record(node: &Node, peer: &Fqdn) {
+    let mut table = table(node);
+    if table.insert(peer.clone(), node.outside.clock.now()).is_none() {
+        let state = node.state();
+        table.retain(|cap, _| state.peers.contains(cap));
+    }
+}
+
+/// The answer to another member's question.
+pub fn answer(node: &Node, peer: &Fqdn) -> ControlAnswer {
+    ControlAnswer::Heard(Form, here(node, peer).and_then(|ago| ago.as_millis().try_into().ok()))
+}
+
+fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
+    table(node).get(peer).map(|at| node.outside.clock.now().since(*at))
+}
+
+/// How long ago any node of this cluster heard `peer`, which speaks to whichever of them answers first.
+pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
+    let (state, request) = (&node.state(), &ControlRequest::Heard(Form, peer.clone()));
+    let live = sight::live(node);
+    let others = live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= ASKED_SINCE);
+    let asked = others.map(|(member, _)| *member).map(|member| async move {
+        match node.calls.call(&control_target(state, member)?, Alpn::Control, request, DEADLINE).await {
+            Ok(ControlAnswer::Heard(_, ago)) => Some((node.outside.clock.now(), Duration::from_millis(ago?))),
+            _ => None,
+        }
+    });
+    let answers = join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten();
+    // An answer ages while the slowest member is waited for.
+    let aged = answers.map(|(at, ago)| ago.saturating_add(node.outside.clock.now().since(at)));
+    aged.chain(here(node, peer)).min()
+}

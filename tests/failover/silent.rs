@@ -1,0 +1,63 @@
+//! A site that does not answer: behind NAT it is heard all the same; once it is dead, its loss stops growing.
+
+use landfall_kit::process::{Cluster, Node, eventually, pair};
+use serde_json::Value;
+
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, failover, goes_on, quick, refused, runs, workload};
+
+/// A hub of two nodes, and a branch whose ports lead nowhere, which sends its VM to the hub.
+fn hub_and_branch() -> (Cluster, Cluster) {
+    let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(quick("r1")).spec(quick("r2")).start();
+    let mut spec = quick("p1");
+    spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
+    spec.config.insert("data_advertise".to_owned(), "127.0.0.1:10".into());
+    let branch = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start();
+    pair(&branch, &hub);
+    // One copy: the other node hears the branch only if that happens to ask it.
+    hub.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+    workload("").create_in(&branch.first().vm_path()).unwrap();
+    runs(branch.first());
+    enable(&branch, &["--timeout", "55s"]);
+    goes_on(hub.first());
+    (hub, branch)
+}
+
+fn has_only_the_warning(node: &Node) {
+    eventually(LONG, &format!("{} to find the line one-way", node.name()), || {
+        let report: Value = serde_json::from_str(&node.call(["doctor", "-o", "json"]).stdout).unwrap();
+        let is_one_way = report["findings"].as_array().unwrap().iter().any(|finding| finding["code"] == "one_way");
+        if is_one_way && report["level"] == "warning" { Ok(()) } else { Err(report.to_string()) }
+    });
+}
+
+#[test]
+fn a_site_behind_nat_is_not_silent_until_it_dies_and_then_its_loss_has_two_figures() {
+    let (hub, branch) = hub_and_branch();
+    has_only_the_warning(branch.first());
+    for node in hub.nodes() {
+        has_only_the_warning(node);
+        refused(node, &["unplanned", WORK, "--yes"], "primary_heard");
+        assert!(node.cli(["peer", "list"])[0]["silent_since"].is_null());
+        assert!(node.cli(["vm", "show", WORK])["loss_if_died"].is_null());
+    }
+
+    let r1 = hub.first();
+    branch.first().lose();
+    let plan = failover(r1, &["unplanned", WORK, "--dry-run"]).unwrap();
+    assert_eq!(plan["blockers"], Value::Array(Vec::new()), "a site that has just died needs no --force");
+    let shown = eventually(LONG, "the branch to count as silent", || {
+        let shown = r1.cli(["vm", "show", WORK]);
+        if shown["loss_if_died"].is_object() { Ok(shown) } else { Err(shown.to_string()) }
+    });
+    let dead = shown["loss_if_died"]["seconds"].as_u64().unwrap();
+    assert!(dead + 5 < shown["recoverable_rpo_seconds"].as_u64().unwrap(), "{shown}");
+    let plan = vec!["failover", "unplanned", WORK, "--dry-run"];
+    for command in [vec!["status"], vec!["vm", "show", WORK], plan] {
+        let text = r1.call([command, vec!["-o", "table"]].concat()).stdout;
+        assert!(text.contains("if its site died at") && text.contains("if only the line is down"), "{text}");
+    }
+    failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
+    let status = hub.node("r2").cli(["failover", "status", WORK]);
+    let kept = status["loss_if_died"]["seconds"].as_u64().unwrap();
+    assert!(kept.abs_diff(dead) <= 1 && kept + 5 < status["loss_seconds"].as_u64().unwrap(), "{status}");
+}
