@@ -55,7 +55,7 @@ fn every_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 91, "a line was lost");
+    assert_eq!(count, 93, "a line was lost");
 }
 
 #[test]
