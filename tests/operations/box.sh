@@ -1,5 +1,6 @@
 # Machines with systemd as their first process, each an overlay over the folder $system, with processes, mounts, control
 # groups and a network of their own. For bash, in mount and network namespaces of the caller's own, with a folder $work.
+# shellcheck shell=bash disable=SC2154
 
 groups=$(findmnt -nt cgroup2 -o TARGET | head -n 1)/${work##*/}
 declare -A first outer
@@ -21,7 +22,7 @@ at() {
 }
 
 become_systemd() {
-  cd "$2"
+  cd "$2" || exit
   mount -t proc proc proc
   # Read-only, or this systemd would configure the whole machine.
   mount --bind -o ro proc/sys proc/sys
@@ -36,7 +37,7 @@ become_systemd() {
   ln -s pts/ptmx dev/ptmx
   echo "$1" >etc/hostname
   pivot_root . .old
-  cd /
+  cd / || exit
   umount -l /.old
   exec env -i container=other /lib/systemd/systemd
 }

@@ -16,7 +16,7 @@ use landfall_kit::say_skipped;
 use landfall_vm::config::NodeFile;
 use stage::LANDFALL;
 
-/// What `./test` has fetched.
+/// What `./test --all` has fetched.
 const FETCHED: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// The path of a program; none, said loudly, if it is missing.
@@ -56,7 +56,10 @@ fn a_guest_outlives_all_that_happens_to_the_packages() {
         || !Path::new(&system).exists()
         || !Path::new(&guest).exists()
     {
-        return say_skipped("the packages", "they need root, control groups, and the fresh system that ./test makes");
+        return say_skipped(
+            "the packages",
+            "they need root, control groups, and the fresh system that ./test --all makes",
+        );
     }
     let work = tempfile::Builder::new().prefix("landfall-boxes-").tempdir_in(FETCHED).unwrap();
     let mut script = Command::new("unshare");

@@ -1,4 +1,4 @@
-//! VMs of libvirt, on the hosts of the tests: root only, and after `./test` has fetched the guest.
+//! VMs of libvirt, on the hosts of the tests: root only, and after `./test --all` has fetched the guest.
 
 use std::fs;
 use std::thread::sleep;
