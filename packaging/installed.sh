@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # After an installation or upgrade. Only what runs is restarted, and never landfall-guests: that would shut the VMs down.
 systemd-sysusers landfall.conf
 systemd-tmpfiles --create landfall.conf || true

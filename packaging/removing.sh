@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Before a removal. VMs run on; the node's file, its state and the replicas stay.
 systemctl --quiet --no-reload disable landfall.service || true
 if [ -d /run/systemd/system ]; then

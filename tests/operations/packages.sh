@@ -3,6 +3,7 @@
 # what happens in a year. PROGRAM is what is packed, GUEST has a kernel and busybox. Run it under `unshare --mount --net`.
 set -Eeuo pipefail
 system=$1 guest=$2 work=$3 top=$(realpath "$(dirname "$0")/../..")
+# shellcheck source=tests/operations/box.sh
 . "$top/tests/operations/box.sh"
 trap remove_boxes EXIT
 trap 'echo "FAILED in line $LINENO: $BASH_COMMAND"; for name in "${!first[@]}"; do at $name journalctl -n 25 --no-pager; done' ERR
@@ -71,7 +72,8 @@ survives() {
 survives 'systemctl restart landfall landfall-vms'
 survives 'systemctl kill --signal KILL landfall landfall-vms'
 survives 'dpkg -i /opt/2/*.deb'
-survives 'dpkg --purge landfall; ! pgrep -x landfall && dpkg -i /opt/2/*.deb && systemctl enable --now landfall'
+survives 'dpkg --purge landfall >/opt/purge; ! pgrep -x landfall && dpkg -i /opt/2/*.deb && systemctl enable --now landfall'
+says 'disks of running VMs' cat "$work/p1/opt/purge"
 [[ -z ${LANDFALL_LONG:-} ]] || survives 'systemctl kill --signal STOP landfall'
 at r1 sh -c 'rpm -U --nodeps /opt/2/*.rpm'
 goes_on r1
@@ -98,7 +100,8 @@ says 'no node of p1-cap' at r1 journalctl --unit landfall --priority warning
 at r1 script -qec 'landfall status' /dev/null </dev/null
 at r1 script -qec 'landfall failover unplanned web --wait' /dev/null <<<web
 process=$(qemu r1)
-at r1 sh -c 'rpm -e landfall && ! pgrep -x landfall && rpm -i --nodeps /opt/2/*.rpm && systemctl enable --now landfall'
+at r1 sh -c 'rpm -e landfall >/opt/purge && ! pgrep -x landfall && rpm -i --nodeps /opt/2/*.rpm && systemctl enable --now landfall'
+says 'disks of running VMs' cat "$work/r1/opt/purge"
 [[ $(qemu r1) == "$process" ]]
 
 step "the way home"
