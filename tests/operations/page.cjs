@@ -4,6 +4,7 @@
 const assert = require("node:assert/strict");
 const { execFileSync, spawn } = require("node:child_process");
 const { once } = require("node:events");
+const { readFileSync } = require("node:fs");
 const http = require("node:http");
 const { createInterface } = require("node:readline");
 const axe = require("axe-core");
@@ -46,6 +47,15 @@ async function onlyTheTokenOpensTheApi(address) {
   const authorization = `Bearer ${hash.split("=")[1]}`;
   const tries = [{}, { authorization: "Bearer 0" }, { authorization, host: "example.com:80" }, { authorization }];
   assert.deepEqual(await Promise.all(tries.map(status)), [403, 403, 403, 200]);
+}
+
+/** Cockpit has one word for a socket that is missing and one that is denied. */
+async function aSocketThatIsNotFoundGetsBothRemedies() {
+  const request = () => ({ stream: () => Promise.reject({ problem: "not-found" }) });
+  globalThis.window = { cockpit: { http: () => ({ request }) } };
+  const { ask } = await import(`data:text/javascript;base64,${readFileSync(`${__dirname}/../../agent/api/page/agent.js`, "base64")}`);
+  delete globalThis.window;
+  await assert.rejects(ask("vms"), { remedy: /Limited access.*systemctl status landfall/ });
 }
 
 async function aQuietDay(home, away) {
@@ -106,6 +116,7 @@ async function main() {
     for await (const line of createInterface(demo.stdout)) {
       if (!line.includes("#token=")) continue;
       await onlyTheTokenOpensTheApi(line.trim());
+      await aSocketThatIsNotFoundGetsBothRemedies();
       const page = await browser.newPage();
       page.on("pageerror", fault => faults.push(fault)).setDefaultTimeout(90_000);
       await page.goto(line.trim());

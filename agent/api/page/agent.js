@@ -22,8 +22,11 @@ function refusal(body, cause) {
   } catch {
     // It is not the agent that has answered.
   }
-  if (cause?.problem === "access-denied") {
-    return { message: "you may not use the agent", remedy: "press “Limited access” at the top, or join the group `landfall`" };
+  const access = "press “Limited access” at the top, or join the group `landfall`";
+  if (cause?.problem === "access-denied") return { message: "you may not use the agent", remedy: access };
+  // Cockpit's newer bridge says this of a socket that is denied, too.
+  if (cause?.problem === "not-found") {
+    return { message: "the agent does not run, or you may not use it", remedy: `${access}; otherwise see \`systemctl status landfall\`` };
   }
   const remedy = channel ? "see `systemctl status landfall`" : "see whether `landfall web` still runs";
   return { message: "the agent does not answer", remedy };
