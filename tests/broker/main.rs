@@ -40,3 +40,4 @@ mod steering;
 mod storeless;
 mod storing;
 mod succession;
+mod trusting;

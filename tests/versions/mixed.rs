@@ -19,8 +19,10 @@ fn runs(node: &Node) {
 
 #[test]
 fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
-    let Some(old) = released("paired clusters of different versions") else { return };
-    for (p_program, r_program) in [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())] {
+    let programs = released("paired clusters of different versions");
+    let pairs = programs.iter().flat_map(|old| [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())]);
+    for (p_program, r_program) in pairs {
+        println!("from {} to {}", p_program.display(), r_program.display());
         let r = one(r_program, "Cluster-R", "r.example.test", "r1");
         let p = one(p_program, "Cluster-P", "p.example.test", "p1");
         replicate(&p, &r);
@@ -38,20 +40,23 @@ fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
 
 #[test]
 fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
-    let Some(old) = released("nodes that are too old") else { return };
+    released("nodes that are too old").iter().for_each(|old| too_old(old));
+}
+
+fn too_old(old: &Path) {
     let r = Cluster::of(NEW, "Cluster-R", "r.example.test").spec(quick("r1")).spec(quick("r2")).start();
     let (r1, r2) = (r.node("r1"), r.node("r2"));
     at_level(r1, LEVEL);
     at_level(r2, LEVEL);
     let token = r1.cli(["token", "create"])["token"].as_str().unwrap().to_owned();
-    let stranger = Cluster::of(&old, "none", "none.example.test").spec(quick("r3")).create();
+    let stranger = Cluster::of(old, "none", "none.example.test").spec(quick("r3")).create();
     stranger.start_agents();
     let refused = stranger.first().try_cli(["cluster", "join", &token]).unwrap_err();
     assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
 
     // Back to the older program after the level was raised: it says no, and its disk is as it was.
     r2.end_agent();
-    r2.install(&old);
+    r2.install(old);
     r2.start();
     eventually(LONG, "r1 to see that r2 takes no part", || {
         let status = r1.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;

@@ -14,13 +14,14 @@ pub const NEW: &str = env!("CARGO_BIN_EXE_landfall");
 /// The VM that is replicated all the while.
 pub const WORK: &str = "Workload";
 
-/// The older program; `None`, and a word of it, where there is none.
-pub fn released(test: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("LANDFALL_RELEASED").map(PathBuf::from);
-    if path.is_none() {
+/// The older programs, separated as in `PATH`; none, and a word of it, where there are none.
+pub fn released(test: &str) -> Vec<PathBuf> {
+    let named = std::env::var_os("LANDFALL_RELEASED").unwrap_or_default();
+    let programs: Vec<PathBuf> = std::env::split_paths(&named).filter(|path| !path.as_os_str().is_empty()).collect();
+    if programs.is_empty() {
         say_skipped(test, "LANDFALL_RELEASED names no older program");
     }
-    path
+    programs
 }
 
 /// A node whose change sets are due at once, and whose points stay a second apart.

@@ -4,7 +4,7 @@
 //! with its points. For a new format, the program that writes it makes the next one:
 //!
 //! ```sh
-//! LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-2.tar.gz \
+//! LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-4.tar.gz \
 //!     cargo test --test versions store_a_folder -- --ignored
 //! ```
 
@@ -34,6 +34,11 @@ fn what_the_first_release_has_stored_opens_whole() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-1.tar.gz"));
 }
 
+#[test]
+fn what_the_second_release_has_stored_opens_whole() {
+    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-3.tar.gz"));
+}
+
 fn opens(stored: &Path) {
     let cluster = Cluster::of(NEW, "Cluster-R", "r.example.test").spec(quick("r1")).create();
     let node = cluster.first();
@@ -49,6 +54,7 @@ fn opens(stored: &Path) {
     assert_eq!(serde_json::to_value(points(node)).unwrap(), serde_json::from_str::<Value>(&expected).unwrap());
     let proof = node.cli(["point", "verify", WORK, "--timeout", "55s"]);
     assert!(proof["damage"].is_null(), "{proof}");
+    assert!(node.cli(["vm", "show", WORK])["read_back_at"].is_string());
     let settings = node.cli(["settings", "show"]);
     assert!(settings.to_string().contains("replication_enabled"), "{settings}");
     assert_eq!(node.cli(["authorization", "list"]).as_array().map(Vec::len), Some(1));
@@ -66,7 +72,7 @@ fn opens(stored: &Path) {
 #[test]
 #[ignore = "writes a new file for this suite"]
 fn store_a_folder() {
-    let program = released("storing a folder").expect("LANDFALL_RELEASED names the program that stores");
+    let program = released("storing a folder").pop().expect("LANDFALL_RELEASED names the program that stores");
     let stored = PathBuf::from(std::env::var_os("LANDFALL_STORED").expect("LANDFALL_STORED names the file to write"));
     let stored = std::path::absolute(stored).unwrap();
     // Two months ago, so that every certificate is over.

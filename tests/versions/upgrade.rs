@@ -4,6 +4,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, NodeSpec, eventually};
 use landfall_kit::rounds;
+use serde_json::Value;
 
 use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
 
@@ -24,27 +25,41 @@ fn orders(nodes: &[&'static str]) -> Vec<Vec<&'static str>> {
 
 #[test]
 fn a_cluster_is_upgraded_in_any_order_while_its_replica_goes_on() {
-    let Some(old) = released("upgrades in any order") else { return };
-    let all = orders(&NODES);
-    // The founder owns the CAP at first: upgraded first, and last.
+    let programs = released("upgrades in any order");
+    // The founder owns the CAP at first: upgraded first, and last. The programs take turns with these.
     let short = [vec!["r1", "rw", "r3", "r2"], vec!["r3", "r2", "rw", "r1"]];
-    let orders = if rounds(0, 1) == 0 { short.to_vec() } else { all };
-    orders.iter().for_each(|order| upgraded(&old, order));
+    if rounds(0, 1) == 0 {
+        let turns = short.iter().cycle().zip(programs.iter().cycle()).take(programs.len().max(short.len()));
+        turns.for_each(|(order, old)| upgraded(old, order));
+    } else {
+        programs.iter().for_each(|old| orders(&NODES).iter().for_each(|order| upgraded(old, order)));
+    }
 }
 
 fn upgraded(old: &Path, order: &[&str]) {
-    println!("upgraded in the order {order:?}");
+    println!("upgraded from {} in the order {order:?}", old.display());
     let r = Cluster::of(old, "Cluster-R", "r.example.test");
     let r = ["r1", "r2", "r3"].iter().fold(r, |r, node| r.spec(quick(node))).spec(NodeSpec::witness("rw")).start();
     let p = Cluster::of(old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
     replicate(&p, &r);
+    // The first release does not say its level.
+    let level = r.first().cli(["cluster", "status"])["level"].as_u64().map_or(1, |_| {
+        let of = |status: &Value| status["members"][0]["level"].as_u64().filter(|own| status["level"] == *own);
+        eventually(LONG, "the older level", || of(&r.first().cli(["cluster", "status"])).ok_or("it is still rising"))
+    });
     let (last, before) = order.split_last().unwrap();
     for node in before {
         change(r.node(node), NEW);
         r.wait_formed();
         goes_on(r.first());
-        assert_eq!(at_level(r.node(node), 1)["level"], 1, "one member still speaks the first level");
+        at_level(r.node(node), level);
     }
+    let trust = ["authorization", "add", "p.example.test", "--trusted"];
+    eventually(LONG, "trust to be refused with the node to upgrade", || {
+        let refused = r.node(before[0]).try_cli(trust).unwrap_err();
+        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
+        if refused.message.starts_with(&format!("{last} still runs")) { Ok(()) } else { Err(refused.message) }
+    });
     moves(&r);
     // Until the level is raised each node may go back.
     let back = r.node(before[0]);
@@ -60,6 +75,8 @@ fn upgraded(old: &Path, order: &[&str]) {
         let all = status["members"].as_array().unwrap().iter().all(|member| member["level"] == LEVEL);
         if all { Ok(()) } else { Err(status.to_string()) }
     });
+    assert!(back.cli(["authorization", "list"])[0]["trusted"].is_null(), "what was stored before is not trusted");
+    assert_eq!(back.cli(trust)["trusted"], true);
     // The primary's cluster still runs the older program.
     goes_on(r.first());
     moves(&r);
