@@ -126,9 +126,12 @@ pub fn at_replica(
 /// The refusal of a failover that was tried at the wrong site, or of the wrong kind for a VM that is down.
 pub fn refused(state: &State, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
     let misses = match action {
-        FailoverAction::Planned => {
-            ["no_primary", "not_replicating", "no_quorum", "timed_out"].contains(&refusal.code.as_str())
-        }
+        // An unplanned failover loses data: it is no remedy while a node has the VM.
+        FailoverAction::Planned => match refusal.code.as_str() {
+            "no_primary" | "no_quorum" => true,
+            "not_replicating" => state.primaries.get(&vm).is_some_and(|primary| primary.sender.is_none()),
+            _ => false,
+        },
         FailoverAction::Unplanned => refusal.code == "no_replica",
         _ => false,
     };
