@@ -120,3 +120,30 @@ fn a_node_reads_its_points_back_by_itself_and_finds_what_is_damaged() {
         if damaged >= points.as_array().unwrap().len() - 1 && damaged > 0 { Ok(()) } else { Err(points.to_string()) }
     });
 }
+
+#[test]
+fn a_replica_whose_points_are_all_young_is_read_back_by_the_age_of_its_files() {
+    let (_p, r) = replicated();
+    let r1 = r.first();
+    let shown = || r1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string());
+    let is_overdue = |shown: &Value| shown["health_details"].to_string().contains("read_back_overdue");
+    let young = shown().unwrap();
+    assert!(young["read_back_at"].is_string() && !is_overdue(&young), "{young}");
+
+    // As a released version leaves it after years: never read back. A test failover holds the reading up.
+    r1.cli(["failover", "test", WORK, "--timeout", "55s"]);
+    let lock = r1.storage_path().join(young["uuid"].as_str().unwrap()).join("lock");
+    std::fs::File::open(lock).unwrap().set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1 << 30)).unwrap();
+    r1.restart_agent();
+    let old =
+        eventually(LONG, "the warning", || shown().and_then(|vm| is_overdue(&vm).then_some(vm).ok_or("none".into())));
+    assert!(old["read_back_at"].as_str().unwrap().starts_with("2004-"), "{old}");
+    assert!(r1.call(["vm", "show", WORK, "-o", "table"]).stdout.contains("oldest byte read"));
+
+    r1.cli(["failover", "test", WORK, "--stop", "--timeout", "55s"]);
+    eventually(LONG, "every byte to be read while points come and go", || {
+        let shown = shown()?;
+        let is_read = shown["read_back_at"].as_str() > young["read_back_at"].as_str();
+        if is_read && !is_overdue(&shown) { Ok(()) } else { Err(shown.to_string()) }
+    });
+}

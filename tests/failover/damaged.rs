@@ -117,3 +117,22 @@ fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
     goes_on(r1);
     failover(r1, &["test", WORK, "--timeout", "55s"]).unwrap();
 }
+
+#[test]
+fn the_weekly_reading_finds_a_bit_that_the_disk_has_flipped_and_repairs_it() {
+    let (r, _p, folder) = replicated(&["r1", "r2"]);
+    let (_, other) = standing_still(&r);
+    other.end_agent();
+    spoil(other, &folder);
+    // A disk that rots changes no stamp either.
+    let files = other.storage_path().join(workload("").uuid().to_string());
+    let mut proofs: serde_json::Value = serde_json::from_slice(&fs::read(files.join("proofs")).unwrap()).unwrap();
+    for (name, stamp) in proofs["stamps"].as_object_mut().unwrap() {
+        *stamp = serde_json::to_value(landfall_replica::image::FileStamp::of(&files.join(name)).unwrap()).unwrap();
+    }
+    fs::write(files.join("proofs"), proofs.to_string()).unwrap();
+    File::open(files.join("lock")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    other.start();
+    other.wait_ready();
+    eventually(LONG, "the repair", || other.events().iter().any(|event| event["kind"] == "point_repaired"));
+}

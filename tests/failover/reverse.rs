@@ -152,3 +152,27 @@ fn an_unplanned_failover_is_completed_and_reversed_and_the_other_branch_stays_re
     let wire = crossed(r1);
     assert!(wire < DISKS_BYTES / 5, "{wire}");
 }
+
+#[test]
+fn a_reversal_that_keeps_failing_is_a_finding_at_both_sites_until_its_cause_is_gone() {
+    let (r, p, folder) = replicated(&["r1"]);
+    let (r1, p1) = (r.first(), p.first());
+    authorize(p1, R_CAP);
+    failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
+    at_step(r1, "running");
+    // The replica's folder cannot be made.
+    let in_the_way = p1.storage_path().join(crate::stage::workload("").uuid().to_string());
+    fs::write(&in_the_way, "").unwrap();
+    failover(r1, &["reverse", WORK]).unwrap();
+    let is_found = |node: &Node| {
+        let report = node.call(["doctor", "-o", "json"]).stdout;
+        if report.contains("the reversal fails") { Ok(()) } else { Err(report) }
+    };
+    for node in [p1, r1] {
+        eventually(LONG, &format!("the finding at {}", node.name()), || is_found(node));
+    }
+    fs::remove_file(in_the_way).unwrap();
+    goes_on(p1);
+    assert!(!folder.join("vm.toml").exists() && is_found(p1).is_err());
+    eventually(LONG, "the finding to go", || is_found(r1).is_err());
+}

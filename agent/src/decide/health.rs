@@ -26,6 +26,9 @@ const CONNECTION_LOST: &str = "connection_lost";
 /// The code of a sender's fault while the other site makes a replica of the VM's old disks, as in every reversal.
 pub const RETURNING: &str = "returning";
 
+/// The same while that fails.
+const REVERSAL_FAILING: &str = "reversal_failing";
+
 /// The codes of faults of a VM that lie in its folder, and not in who uses it now.
 const BROKEN: [&str; 3] = ["invalid_file", "duplicate_vm", "image_unusable"];
 
@@ -103,6 +106,11 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
             reasons.critical(&fault.code, fault.message.clone(), command);
             ReplicationState::WaitingToResynchronize
         }
+        _ if fault.code == REVERSAL_FAILING => {
+            reasons.critical(REVERSAL_FAILING, fault.message.clone(), reasons.vm("show"));
+            reasons.mended_by(fault.remedy.clone());
+            ReplicationState::Error
+        }
         _ if fault.code == CONNECTION_LOST => {
             reasons.critical("cannot_send", fault.message.clone(), "landfall doctor");
             reasons.mended_by(receiver.map(way_to).or_else(|| fault.remedy.clone()));
@@ -160,6 +168,18 @@ pub fn of_failed_over(vm: VmId, run: Option<&RunFigures>, verdict: Verdict) -> V
     reasons.critical("failed_over_stopped", message, format!("landfall failover status {vm}"));
     reasons.mended_by(remedy);
     reasons.verdict(verdict.state)
+}
+
+/// Why the old disks of a VM do not become a replica, for both sites. `run` is what their node does.
+pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
+    // The VM was just stopped, and the step is repeated.
+    let fault =
+        run.filter(|run| run.step == RETURNING)?.fault.as_ref().filter(|fault| fault.code != "still_running")?;
+    let message =
+        format!("the reversal fails at the site that the VM has left, so it has no replica: {}", fault.message);
+    let remedy = fault.remedy.as_deref().unwrap_or("remove the cause there; the step is repeated automatically");
+    // Of this class, so that the sender keeps trying.
+    Some(Refusal::new(Class::Unreachable, REVERSAL_FAILING, message).remedy(remedy))
 }
 
 /// The verdict at the primary's side. `sender` is `None` where the sending node does not answer; `name` knows the

@@ -1,4 +1,4 @@
-//! Which change sets stay as recovery points, and which point is read back next.
+//! Which change sets stay as recovery points, and which replica is read back next.
 //!
 //! As in Hyper-V the newest point is listed with a number of older ones an hour apart; what changed between them
 //! becomes part of the next one. The holder decides it by its own monotonic clock: order and retention go by sequence,
@@ -6,8 +6,11 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::Utc;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
+
+use super::reason::{Reasons, Verdict};
 
 /// Whether a change set that is applied now stays as a point. `since` is how long ago the last one that stays was
 /// applied; `None` where there is none. Half a cycle of `frequency` too early is as good as half a cycle too late.
@@ -41,28 +44,30 @@ pub fn whole_at<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [
     copies.filter(|(_, points)| points.iter().any(is_whole)).map(|(member, _)| member).collect()
 }
 
-/// A point that can be read back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scrubbable {
-    /// Its VM.
-    pub vm: VmId,
-    /// Its number.
-    pub point: u64,
-    /// When it was read back last, or else made.
-    pub known_good_at: UnixMillis,
-    /// Whether its files were touched by somebody else since.
-    pub suspect: bool,
+fn has_passed(span: Duration, since: UnixMillis, now: UnixMillis) -> bool {
+    u128::from(now.0.saturating_sub(since.0)) >= span.as_millis()
 }
 
-/// The point to read back next: a suspect one at once, else the one that was not read for longest, once that is
-/// `interval` ago. `None` where none is due.
-pub fn next_scrub(points: &[Scrubbable], now: UnixMillis, interval: Duration) -> Option<(VmId, u64)> {
-    let due = |point: &&Scrubbable| {
-        point.suspect || u128::from(now.0.saturating_sub(point.known_good_at.0)) >= interval.as_millis()
-    };
-    let next =
-        points.iter().filter(due).min_by_key(|point| (!point.suspect, point.known_good_at, point.vm, point.point));
-    next.map(|point| (point.vm, point.point))
+/// The replicas that are due to be read back, given when the oldest byte of each was read; the oldest first.
+pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, interval: Duration) -> Vec<VmId> {
+    let mut due: Vec<_> = read_at.filter(|(_, at)| has_passed(interval, *at, now)).map(|(vm, at)| (at, vm)).collect();
+    due.sort();
+    due.into_iter().map(|(_, vm)| vm).collect()
+}
+
+/// `verdict`, with a warning if the oldest byte was read too long ago. A reading begins after one `interval`, and may take
+/// another.
+pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: Duration, verdict: Verdict) -> Verdict {
+    if !has_passed(interval.saturating_mul(2), read_at, now) {
+        return verdict;
+    }
+    let mut reasons = Reasons::from(vm, verdict.details);
+    let message = format!("parts of its replica have not been read back since {}", Utc(read_at));
+    reasons.warning("read_back_overdue", message, "landfall settings show");
+    let remedy = "wait if Landfall was just upgraded; otherwise raise scrub_rate or scrub_interval with `landfall \
+                  settings set`, and end test failovers, during which nothing is read";
+    reasons.mended_by(Some(remedy.to_owned()));
+    reasons.verdict(verdict.state)
 }
 
 #[cfg(test)]
@@ -138,16 +143,15 @@ mod tests {
     }
 
     #[test]
-    fn the_point_that_was_not_read_for_longest_is_next_and_a_suspect_one_before_all() {
-        let vm = VmId(uuid::Uuid::from_u128(7));
-        let point = |point, good: u64| Scrubbable { vm, point, known_good_at: UnixMillis(good), suspect: false };
-        let day = Duration::from_secs(86_400);
-        let now = UnixMillis(100_000_000);
-        let fresh = [point(1, 99_000_000), point(2, 50_000_000)];
-        assert_eq!(next_scrub(&fresh, now, day), None);
-        assert_eq!(next_scrub(&[fresh[0], point(3, 13_600_000), point(4, 13_600_001)], now, day), Some((vm, 3)));
-        let touched = Scrubbable { suspect: true, ..point(5, 100_000_000) };
-        assert_eq!(next_scrub(&[point(3, 0), touched], now, day), Some((vm, 5)));
-        assert_eq!(next_scrub(&[point(9, 200_000_000)], now, day), None, "a clock that was set back");
+    fn a_replica_is_due_after_one_interval_and_overdue_after_two() {
+        let (vm, hours) = (|number| VmId(uuid::Uuid::from_u128(number)), |hours: u64| UnixMillis(hours * 3_600_000));
+        let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
+        assert_eq!(due(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);
+        let codes = |at| {
+            let well = Reasons::of(vm(1)).verdict(landfall_api::shapes::vm::ReplicationState::Replicating);
+            let details = with_read_back(vm(1), hours(at), hours(10), HOUR, well).details;
+            details.into_iter().map(|detail| detail.code).collect::<Vec<_>>()
+        };
+        assert_eq!((codes(9), codes(8)), (vec![], vec!["read_back_overdue".to_owned()]));
     }
 }

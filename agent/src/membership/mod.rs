@@ -204,7 +204,7 @@ impl Membership {
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
-        let receiver = Receiver::new(node.clone(), replicas.clone(), confirmed.clone());
+        let receiver = Receiver::new(node.clone(), replicas.clone(), control.failover.clone(), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &papers);
         membership.run(renewal::run(node.clone(), papers.clone()));

@@ -1,8 +1,10 @@
 //! The parts of a member, for whatever answers requests or carries out commands.
 
 use landfall_proto::id::VmId;
+use landfall_proto::level::Since;
 use landfall_proto::message::control::Figures;
 
+use crate::decide::health::failed_return;
 use crate::failover::Failover;
 use crate::membership::enrolment::Papers;
 use crate::node::Node;
@@ -32,9 +34,13 @@ pub struct Parts {
 impl Parts {
     /// What this node knows of one VM.
     pub async fn figures(&self, vm: VmId) -> Figures {
+        let mut holder = self.replicas.figures(vm).await;
+        if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.figures(vm).as_ref())) {
+            holder.fault = Some(fault.to_string());
+        }
         Figures {
-            read_back_at: Default::default(),
-            holder: self.replicas.figures(vm).await,
+            read_back_at: Since(holder.as_ref().and(self.replicas.unread(vm)).map(|unread| unread.since)),
+            holder,
             sender: self.senders.figures(vm),
             traffic: self.senders.traffic(vm).await,
         }

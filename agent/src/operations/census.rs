@@ -146,13 +146,17 @@ pub(super) async fn figures(control: &Parts, state: &State, member: MemberId, vm
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
 /// and answer.
 pub(super) async fn copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = figures_of_copies(control, state, replica).await.into_iter();
+    all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
+}
+
+/// All that those nodes say of it.
+pub(super) async fn figures_of_copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, Figures)> {
     let view = control.node.view.borrow().clone();
     let up = |member: MemberId| member == control.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
-    let asked = others.map(|member| async move {
-        let figures = figures(control, state, member, replica.vm.id).await.and_then(|figures| figures.holder);
-        figures.map(|figures| (member, figures))
-    });
+    let asked =
+        others.map(|member| async move { Some((member, figures(control, state, member, replica.vm.id).await?)) });
     join_all(asked).await.into_iter().flatten().collect()
 }
 

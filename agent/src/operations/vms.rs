@@ -7,10 +7,10 @@ use landfall_proto::message::control::{HolderFigures, LocalVm, Point, PointState
 use landfall_proto::model::{DepartureState, Primary, Replica, VmSpec};
 use landfall_store::State;
 
-use super::census::{census, copies, figures, name, newest, resolve};
+use super::census::{census, figures, figures_of_copies, name, newest, resolve};
 use super::{failed_over, places};
 use crate::decide::health::{self, ReplicaReports, Verdict};
-use crate::decide::points::{recoverable, recoverable_rpo};
+use crate::decide::points::{recoverable, recoverable_rpo, with_read_back};
 use crate::decide::silence;
 use crate::decide::{failover, night};
 use crate::failover::hand_off::run_figures;
@@ -135,14 +135,20 @@ pub(super) async fn primary_status(
 
 async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (VmStatus, Option<HolderFigures>) {
     let asked = figures(control, state, replica.receiver(), replica.vm.id);
-    let (holder, copies, run) =
-        tokio::join!(asked, copies(control, state, replica), failed_over::run(control, state, replica.vm.id));
+    let (holder, copies, run) = tokio::join!(
+        asked,
+        figures_of_copies(control, state, replica),
+        failed_over::run(control, state, replica.vm.id)
+    );
+    let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
+    let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
     let holder = holder.and_then(|figures| figures.holder);
     let now = control.node.outside.clock.wall();
     // One that is failed over is the VM, and gets no further copies.
     let promoted = state.promotions.contains(&replica.vm.id);
     let possible = if promoted { 0 } else { possible_copies(state) };
-    let copies = copies.into_iter().map(|(member, figures)| (name(state, member), figures)).collect();
+    let copies =
+        copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
     let told = ReplicaReports { holder, copies, possible };
     let verdict = health::of_replica(replica, &told, now);
     let holder = told.holder;
@@ -150,6 +156,11 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
     let silent = holder.is_none() && replica.stopped.is_none();
     let verdict = failover::at_replica(replica.vm.id, state.promotions.get(&replica.vm.id), silent, verdict);
     let verdict = health::of_failed_over(replica.vm.id, run.as_ref(), verdict);
+    let settings = state.resolved_settings();
+    let verdict = match read_back_at.filter(|_| !promoted && settings.scrub_rate.is_some()) {
+        Some(at) => with_read_back(replica.vm.id, at, now, settings.scrub_interval, verdict),
+        None => verdict,
+    };
     let verdict = failover::at_unknown(replica.vm.id, state.unknown_rights.get(&replica.vm.id), verdict);
     let lost = holder.as_ref().and_then(|holder| recoverable_rpo(&holder.points, now));
     let silent = control.watch.silent_since(&replica.primary).filter(|_| !promoted);
@@ -169,6 +180,7 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
         lag_seconds: age,
         recoverable_rpo_seconds: lost,
         loss_if_died: if_died,
+        read_back_at: read_back_at.map(Into::into),
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
         wire_bytes: holder.as_ref().map_or(0, |holder| holder.received.wire_bytes),
         interval_seconds: Some(replica.frequency.into()),

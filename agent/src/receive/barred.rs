@@ -6,12 +6,16 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::KEEP_OR_CANCEL;
 
-use crate::decide::health::RETURNING;
+use crate::decide::health::{RETURNING, failed_return};
+use crate::failover::Failover;
 use landfall_api::shapes::Utc;
 
 /// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
-pub(super) fn failed_over(state: &State, replica: &Replica) -> Option<Refusal> {
+pub(super) fn failed_over(state: &State, replica: &Replica, failover: &Failover) -> Option<Refusal> {
     if state.returns.contains(&replica.vm.id) {
+        if let Some(fault) = failed_return(failover.figures(replica.vm.id).as_ref()) {
+            return Some(fault);
+        }
         let message = format!("the disks that {} had here are being made a replica", replica.vm.name);
         return Some(
             Refusal::new(Class::Unreachable, RETURNING, message)

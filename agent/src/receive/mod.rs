@@ -31,6 +31,7 @@ use tokio::time::{Instant, timeout};
 use self::barred::{failed_over, stopped};
 use crate::copies::passing::Passing;
 use crate::copies::{Pending, keep};
+use crate::failover::Failover;
 use crate::handover;
 use crate::membership::peers;
 use crate::node::Node;
@@ -66,6 +67,7 @@ pub struct Receiver {
     pub(crate) replicas: Replicas,
     pub(crate) pending: Pending,
     pub(crate) applying: Applying,
+    failover: Failover,
     confirmed: confirm::Confirmed,
     sessions: Arc<Mutex<BTreeMap<VmId, watch::Sender<bool>>>>,
 }
@@ -90,9 +92,9 @@ struct Admitted {
 
 impl Receiver {
     /// A receiver for `replicas`.
-    pub fn new(node: Node, replicas: Replicas, confirmed: confirm::Confirmed) -> Self {
+    pub fn new(node: Node, replicas: Replicas, failover: Failover, confirmed: confirm::Confirmed) -> Self {
         let (pending, applying) = (Pending::default(), Applying::default());
-        Self { node, replicas, pending, applying, confirmed, sessions: Arc::default() }
+        Self { node, replicas, pending, applying, failover, confirmed, sessions: Arc::default() }
     }
 
     /// Serves the sessions of one connection until it ends.
@@ -193,7 +195,7 @@ impl Receiver {
         // Known to this node's TLS, and not, or no more, to the state: the sender asks again.
         let cluster = broker::cluster_of(&state, primary, &key).ok_or(Welcome::NotHere)?;
         let replica = broker::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
-        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica)) {
+        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.failover)) {
             return Err(Welcome::Refused(refusal));
         }
         let store = self.replicas.store(replica).await.map_err(Welcome::Refused)?;
@@ -425,7 +427,7 @@ impl Receiver {
         }
         let state = self.node.state();
         let replica = broker::replica_sent_by(&state, &admitted.primary, admitted.vm)?;
-        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica)) {
+        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.failover)) {
             return Err(refusal);
         }
         if broker::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {

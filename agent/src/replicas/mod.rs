@@ -12,6 +12,7 @@ pub mod spacing;
 pub mod stored;
 
 mod registration;
+mod scrubbing;
 mod staging;
 mod wanted;
 
@@ -30,10 +31,10 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::wanted::Committed;
-use crate::decide::points::Scrubbable;
 use crate::node::Node;
 use crate::replicas::obstacles::Obstacles;
 use crate::replicas::readings::Proving;
+use crate::replicas::scrubbing::Unread;
 use crate::replicas::spacing::Spacing;
 use crate::send::capture::blocking;
 use landfall_api::events::Happening;
@@ -71,8 +72,7 @@ pub struct Replicas {
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
     /// Unregistered, and in the list as long as that is older.
     let_go: Arc<Mutex<BTreeSet<VmId>>>,
-    /// Points whose files were changed by somebody else, to be read back immediately.
-    suspects: Arc<Mutex<BTreeMap<VmId, Vec<u64>>>>,
+    unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
     spacing: Spacing,
     pub(crate) proving: Proving,
     pub(crate) obstacles: Obstacles,
@@ -105,7 +105,7 @@ impl Replicas {
             unlisted: Arc::default(),
             readers: Arc::default(),
             let_go: Arc::default(),
-            suspects: Arc::default(),
+            unread: Arc::default(),
             spacing: Spacing::default(),
             proving: Proving::default(),
             obstacles: Obstacles::default(),
@@ -182,7 +182,7 @@ impl Replicas {
     pub async fn close(&self, vm: VmId) {
         self.open.lock().await.remove(&vm);
         lock(&self.figures).remove(&vm);
-        lock(&self.suspects).remove(&vm);
+        lock(&self.unread).remove(&vm);
         lock(&self.shut).remove(&vm);
         lock(&self.unstaged).remove(&vm);
         lock(&self.unlisted).remove(&vm);
@@ -244,7 +244,7 @@ impl Replicas {
         } else {
             lock(&self.unlisted).remove(&vm)
         };
-        lock(&self.suspects).insert(vm, store.suspects());
+        lock(&self.unread).insert(vm, Unread::of(store));
         let mut figures = lock(&self.figures);
         let received = figures.get(&vm).map(|figures| figures.received).unwrap_or_default();
         let branches = store.branches();
@@ -356,19 +356,9 @@ impl Replicas {
         figures.get(&vm).is_some_and(|figures| figures.points.iter().any(|point| point.state == wanted))
     }
 
-    /// The points of a replica that can be read back; none where it was not opened yet.
-    pub(crate) fn scrubbable_of(&self, vm: VmId) -> Vec<Scrubbable> {
-        let figures = lock(&self.figures).get(&vm).cloned();
-        let points = figures.map_or_else(Vec::new, |figures| figures.points);
-        let suspects = lock(&self.suspects).get(&vm).cloned().unwrap_or_default();
-        let here = points.iter().filter(|point| point.state == PointState::Listed);
-        here.map(|point| Scrubbable {
-            vm,
-            point: point.sequence,
-            known_good_at: point.verified_at.unwrap_or(point.taken_at),
-            suspect: suspects.contains(&point.sequence),
-        })
-        .collect()
+    /// What is to be read back of a replica; `None` where it was not opened yet, or has no point.
+    pub(crate) fn unread(&self, vm: VmId) -> Option<Unread> {
+        lock(&self.unread).get(&vm).copied().flatten()
     }
 
     /// Sets the files of a replica aside that is not received here, provided that they are still those that were

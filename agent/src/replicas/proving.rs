@@ -1,4 +1,4 @@
-//! Reads points back and verifies them: on request, before a failover, and slowly in the background.
+//! Reads points back and verifies them: on request, before a failover, and for `scrubbing`.
 //!
 //! What is damaged is repaired out of another copy (`mending`); else it is marked with every point that shows it, told
 //! as a critical event, and cannot be failed over to. A point is read beside replication, which goes on: it is pinned
@@ -17,7 +17,6 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::points::{Scrubbable, next_scrub};
 use crate::replicas::Replicas;
 use crate::replicas::readings::{Proven, Reading};
 use crate::send::capture::blocking;
@@ -25,14 +24,14 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::proofs::Damage;
 
 /// How often it is looked whether a point is due to be read back.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a slow reading looks whether it is still wanted.
 const PACE_BYTES: u64 = 1 << 20;
 
 /// How fast a point is read.
 #[derive(Clone, Copy, Debug)]
-enum Pace {
+pub(super) enum Pace {
     /// As fast as the disk gives it: somebody waits.
     Full,
     /// So many bytes a second.
@@ -57,7 +56,12 @@ impl Replicas {
         }
     }
 
-    async fn begin_reading(&self, replica: &Replica, point: Option<u64>, pace: Pace) -> Result<Arc<Reading>, Refusal> {
+    pub(super) async fn begin_reading(
+        &self,
+        replica: &Replica,
+        point: Option<u64>,
+        pace: Pace,
+    ) -> Result<Arc<Reading>, Refusal> {
         let store = self.store(replica).await?;
         let (pinned, known) = {
             let store = store.lock().await;
@@ -124,44 +128,10 @@ impl Replicas {
         self.node().events.record(event.with("points", &points.join(",")));
         Ok(Proven { at, damage: Some(told), repaired })
     }
-
-    /// Reads back what was not read for a while, one point at a time, slowly. Never ends.
-    pub async fn scrub(&self) {
-        let mut rhythm = self.node().rhythm(CHECK_INTERVAL);
-        loop {
-            rhythm.tick().await;
-            let state = self.node().state();
-            let settings = state.resolved_settings();
-            let Some(rate) = settings.scrub_rate else { continue };
-            let now = self.node().outside.clock.wall();
-            let Some((vm, point)) = next_scrub(&self.scrubbable(&state), now, settings.scrub_interval) else {
-                continue;
-            };
-            let Some(replica) = state.replicas.get(&vm) else { continue };
-            match self.begin_reading(replica, Some(point), Pace::Slow(rate)).await {
-                Ok(reading) => {
-                    while !reading.is_over() {
-                        rhythm.tick().await;
-                    }
-                    if let Err(refusal) = reading.figures() {
-                        tracing::info!(%vm, point, %refusal, "a point is not read back now");
-                    }
-                }
-                Err(refusal) => tracing::info!(%vm, point, %refusal, "a point cannot be read back"),
-            }
-        }
-    }
-
-    /// The points here that nobody else is busy with.
-    fn scrubbable(&self, state: &State) -> Vec<Scrubbable> {
-        let mine = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let idle = mine.map(|replica| replica.vm.id).filter(|vm| !is_busy(state, *vm) && self.reader_count(*vm) == 0);
-        idle.flat_map(|vm| self.scrubbable_of(vm)).collect()
-    }
 }
 
 /// Whether a failover or a copy is under way.
-fn is_busy(state: &State, vm: VmId) -> bool {
+pub(super) fn is_busy(state: &State, vm: VmId) -> bool {
     let moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
     moving || state.promotions.contains(&vm) || state.returns.contains(&vm) || state.tests.contains(&vm)
 }

@@ -249,16 +249,17 @@ pub const DECLARATIONS: &[Declaration] = &[
         kind: Kind::Span { least: HOUR, most: Duration::from_secs(90 * DAY.as_secs()) },
         default: Some("7d"),
         hyper_v: "",
-        prose: "How long after a recovery point was made or last read back its node automatically reads it back and \
-                compares it with its hashes. A damaged point is marked as damaged and cannot be failed over to.",
+        prose: "How often each node reads every byte of its replicas back and compares it with its hashes. After twice \
+                that time without it, a VM has the warning read_back_overdue. \
+                A damaged point is marked as damaged and cannot be failed over to.",
     },
     Declaration {
         key: "scrub_rate",
         kind: Kind::Count { least: 0, most: 10_000 },
         default: Some("10"),
         hyper_v: "",
-        prose: "How fast a node reads recovery points back automatically, in MiB/s; 0 turns this off. It pauses while \
-                a failover or a copy reads the replica.",
+        prose: "How fast a node reads recovery points back automatically, in MiB/s; 0 turns this off. Empty parts of \
+                disks do not count. It pauses while a failover or a copy reads the replica.",
     },
     Declaration {
         key: "notify_mail",

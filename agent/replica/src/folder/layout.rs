@@ -17,6 +17,8 @@ pub const STAGED: &str = "staged.log";
 pub const APPLYING: &str = "applying.log";
 /// What is known of the files, beside what they say.
 pub const PROOFS: &str = "proofs";
+/// How far all files are read back.
+pub const SWEEP: &str = "sweep";
 /// Every log whose change set may have been acknowledged once it is there whole.
 pub const LOGS: [&str; 2] = [STAGED, APPLYING];
 

@@ -12,6 +12,7 @@
 //!   vda.index                       the block hashes of the newest content
 //!   vda.filling.qcow2               first content under construction: no point yet
 //!   proofs                          when each point was last read back, what was damaged, how the files looked last
+//!   sweep                           since when every byte was read back, and where that reading goes on
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)
 //!   staged.log                      a change set that is being staged or is staged
 //!   applying.log                    one that is being applied
@@ -53,6 +54,7 @@ pub mod retention;
 pub mod run;
 pub mod stage;
 pub mod store;
+pub mod sweep;
 mod untouched;
 mod verify;
 

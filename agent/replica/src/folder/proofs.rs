@@ -77,10 +77,7 @@ impl Proofs {
     /// Writes it so that another process finds it, and a power cut may lose it: what only says that files are untouched
     /// is read again then, as it has to be.
     pub fn save_lightly(&self, layout: &Layout) -> Result<(), Refusal> {
-        let (path, bytes) = (layout.path(PROOFS), self.encoded());
-        let temporary = durable::temporary(&path);
-        std::fs::write(&temporary, bytes).map_err(|error| durable::fault("write", &temporary, &error))?;
-        durable::rename(&temporary, &path)
+        durable::replace_lightly(&layout.path(PROOFS), &self.encoded())
     }
 
     fn encoded(&self) -> Vec<u8> {
@@ -105,6 +102,21 @@ impl Proofs {
     /// Forgets what is not listed any more.
     pub fn trim(&mut self, manifest: &Manifest) {
         self.points.retain(|sequence, _| manifest.point(*sequence).is_some());
+    }
+
+    /// Takes new stamps of the files of which only the inode has changed: their owner, mode or label. Whether there were
+    /// any.
+    pub(super) fn accept_labels(&mut self, layout: &Layout) -> bool {
+        let mut any = false;
+        for (name, known) in &mut self.stamps {
+            if let Ok(Some(now)) = FileStamp::of(&layout.path(name))
+                && now != *known
+                && now == (FileStamp { ctime_nanos: now.ctime_nanos, ..*known })
+            {
+                (*known, any) = (now, true);
+            }
+        }
+        any
     }
 
     /// Takes in how the files of the listed points look now. Returns which of them looked otherwise before, or were not

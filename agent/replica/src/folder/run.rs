@@ -164,6 +164,7 @@ impl ReplicaStore {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
         remove_folder(&self.layout().path(&run_name(id, held.test)))?;
         durable::sync_folder(self.layout().folder())?;
+        self.accept_labels();
         self.runs.remove(&id);
         Ok(())
     }

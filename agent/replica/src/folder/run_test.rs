@@ -148,3 +148,41 @@ fn a_final_failover_keeps_its_point_alone() {
     // Its content can be compared and continued from there.
     assert!(store.hashes(&"vda".parse().unwrap(), 4096, 0, 4).is_ok());
 }
+
+#[test]
+fn files_that_are_relabelled_under_a_run_are_not_read_again_but_written_ones_are() {
+    let folder = tempfile::tempdir().unwrap();
+    let replica = folder.path().join("r");
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576], 3);
+    let mut store = ReplicaStore::open(&replica, VM).unwrap();
+    store.set_recovery_points(9).unwrap();
+    let mut cycle = |store: &mut ReplicaStore| {
+        primary.write();
+        primary.replicate(store).unwrap();
+        store.suspects()
+    };
+    cycle(&mut store);
+    cycle(&mut store);
+    let base = replica.join(&store.manifest().points[0].disks[0].file);
+    // As a new label does, this changes the inode's time and nothing else.
+    let relabel = || {
+        let before = crate::image::FileStamp::of(&base).unwrap();
+        while crate::image::FileStamp::of(&base).unwrap() == before {
+            fs::set_permissions(&base, fs::metadata(&base).unwrap().permissions()).unwrap();
+        }
+    };
+    drop(store.begin_run(RUN, name(&store, 2), true).unwrap());
+    relabel();
+    assert!(cycle(&mut store).is_empty(), "at the start");
+    relabel();
+    drop(store);
+    let mut store = ReplicaStore::open(&replica, VM).unwrap();
+    assert!(store.suspects().is_empty(), "while the agent was away");
+    relabel();
+    store.end_run(RUN).unwrap();
+    assert!(cycle(&mut store).is_empty(), "at the stop");
+
+    drop(store.begin_run(RUN, name(&store, 2), true).unwrap());
+    fs::File::open(&base).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+    assert!(cycle(&mut store).contains(&1));
+}

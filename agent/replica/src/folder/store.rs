@@ -23,6 +23,7 @@ use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
 use super::proofs::Proofs;
 use super::run::{self, Runs};
 use super::stage::Staging;
+use super::sweep::Sweep;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::durable::{self, fault};
 use crate::image::index::HashIndex;
@@ -81,6 +82,7 @@ pub struct ReplicaStore {
     /// Whether content came from beside the sessions: those that were admitted before know nothing of it.
     pub(super) overtaken: bool,
     pub(super) proofs: Proofs,
+    pub(super) sweep: Sweep,
     /// Why the newest content is in doubt, where this store found it so.
     pub(super) doubt: Option<String>,
     fault: Option<Refusal>,
@@ -105,7 +107,7 @@ impl ReplicaStore {
         let layout = Layout::new(folder);
         let lock = FolderLock::take(&layout)?;
         let manifest = load_manifest(&layout, vm)?;
-        let proofs = Proofs::load(&layout);
+        let (proofs, sweep) = (Proofs::load(&layout), Sweep::load(&layout));
         let mut store = Self {
             shared: Shared::new(layout, wants),
             manifest,
@@ -119,6 +121,7 @@ impl ReplicaStore {
             disks_at_once: 1,
             overtaken: false,
             proofs,
+            sweep,
             doubt: None,
             fault: None,
             _lock: lock,
@@ -141,13 +144,13 @@ impl ReplicaStore {
                 durable::remove(&layout.path(&name))?;
             }
         }
+        // Before anything is de-listed: a run may need what is too old for everything else.
+        self.runs = run::find(&self.shared)?;
+        self.branches = branch::find(&self.shared)?;
         // Before anything is built upon what somebody may have changed meanwhile.
         if let Err(refusal) = self.check_untouched() {
             self.fault = Some(refusal);
         }
-        // Before anything is de-listed: a run may need what is too old for everything else.
-        self.runs = run::find(&self.shared)?;
-        self.branches = branch::find(&self.shared)?;
         let applying = layout.path(APPLYING);
         if applying.exists() {
             // It was complete and synced before it got this name: what cannot be read now is damage, not a crash.

@@ -28,7 +28,20 @@ impl ReplicaStore {
         self.check_files().inspect_err(|_| self.proofs = before)
     }
 
+    /// libvirt gives every file under a VM another SELinux label or owner when it starts and stops that VM. So while a
+    /// test or a failover stands on the files, that alone is no reason to read them.
+    pub(super) fn accept_labels(&mut self) {
+        let layout = self.layout().clone();
+        if !self.runs.is_empty()
+            && self.proofs.accept_labels(&layout)
+            && let Err(refusal) = self.proofs.save_lightly(&layout)
+        {
+            tracing::warn!(vm = %self.manifest.vm, %refusal, "the files will be read again after a restart");
+        }
+    }
+
     fn check_files(&mut self) -> Result<(), Refusal> {
+        self.accept_labels();
         let layout = self.layout().clone();
         let changed = self.proofs.stamp(&layout, &self.manifest)?;
         if changed.is_empty() {

@@ -74,7 +74,7 @@ pub(super) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
 }
 
 /// The hash of what a disk shows in a leaf; `None` where it cannot be read.
-fn leaf_hash(content: &PointDisk, entry: &DiskEntry, range: &Range<u64>, buffer: &mut [u8]) -> Option<Hash> {
+pub(super) fn leaf_hash(content: &PointDisk, entry: &DiskEntry, range: &Range<u64>, buffer: &mut [u8]) -> Option<Hash> {
     let length = range.end - range.start;
     let run = content.run_at(range.start, length).ok()?;
     if run.hole && run.length == length {

@@ -134,6 +134,13 @@ pub fn remove(path: &Path) -> Result<(), Refusal> {
     }
 }
 
+/// Replaces a file without a sync: a power cut may leave the old content, or none.
+pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
+    let temporary = temporary(path);
+    fs::write(&temporary, bytes).map_err(|error| fault("write", &temporary, &error))?;
+    rename(&temporary, path)
+}
+
 /// Lets nobody write the file, or its owner again.
 pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
     let mode = if read_only { READ_ONLY } else { WRITABLE };

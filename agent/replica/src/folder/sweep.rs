@@ -1,0 +1,172 @@
+//! Reading all of a replica back, a slice at a time, while its points come and go.
+//!
+//! Points live for hours and a large replica takes days to read, so neither age nor cursor can belong to a point. The
+//! cursor is a place in the disks, and a slice reads that range in every file that a listed point shows. Merges and folds
+//! move bytes between files but never to another place of the disk, so the cursor holds through them.
+
+use std::ops::Range;
+use std::time::UNIX_EPOCH;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+use super::chain::{self, OwnClusters, PointDisk};
+use super::layout::{LOCK, Layout, SWEEP};
+use super::manifest::{DiskEntry, PointEntry};
+use super::store::ReplicaStore;
+use super::verify::{leaf_hash, range_of};
+use crate::image::durable;
+use crate::image::index::HashIndex;
+use crate::image::source::Readable;
+use crate::image::tree::{self, LEAF_BYTES};
+
+/// The most leaves of a slice, 1 GiB of a disk: holes are not read, but their hashes are.
+const SLICE_LEAVES: u64 = 16_384;
+
+/// How far a replica is read back. It has a file of its own, because older versions drop proofs with unknown fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sweep {
+    /// Every byte was read or written at this time or later.
+    since: UnixMillis,
+    /// Where the reading goes on, if one is under way.
+    cursor: Option<Cursor>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Cursor {
+    began: UnixMillis,
+    /// Disks are read in the order of their names.
+    disk: DiskTarget,
+    leaf: u64,
+}
+
+/// What a slice gave.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Slice {
+    /// Bytes that were read from the files.
+    pub bytes: u64,
+    /// A point that does not match its leaf hashes there. The cursor stays until that point was read whole.
+    pub mismatch: Option<u64>,
+}
+
+impl Sweep {
+    /// A replica that was never read back is as old as its folder, whose lock file is never written. Blocks.
+    pub(super) fn load(layout: &Layout) -> Self {
+        let stored = std::fs::read(layout.path(SWEEP)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        stored.unwrap_or_else(|| {
+            let made = std::fs::metadata(layout.path(LOCK)).and_then(|lock| lock.modified()).ok();
+            let millis = made.and_then(|made| made.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+            Self { since: UnixMillis(millis.unwrap_or_default()), cursor: None }
+        })
+    }
+}
+
+impl ReplicaStore {
+    /// When the oldest byte was last read back, or else written; `None` without a point.
+    pub fn read_back_at(&self) -> Option<UnixMillis> {
+        self.manifest.newest().map(|_| self.sweep.since)
+    }
+
+    /// Reads the next slice back, about `budget` bytes of each point at most; `now` is the wall clock. Blocks.
+    pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
+        let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
+        let Some(first) = targets().min() else { return Ok(Slice::default()) };
+        let Cursor { began, disk, leaf } =
+            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0 });
+        // A clock may have been set back.
+        let began = began.min(now);
+        let shown: Vec<_> = self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
+        let leaves = shown.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
+        let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES)));
+        for (at, (point, entry)) in shown.iter().enumerate().filter(|(_, (point, _))| !self.is_judged(point, began)) {
+            let below = shown[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
+            // What cannot be read does not match either: reading the point whole says what is wrong.
+            if !matches(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
+                (slice.mismatch, range.end) = (Some(point.sequence), leaf);
+                break;
+            }
+        }
+        let next = match range.end < leaves {
+            true => Some((disk, range.end)),
+            false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
+        };
+        self.sweep = match next {
+            Some((disk, leaf)) => Sweep { since: self.sweep.since, cursor: Some(Cursor { began, disk, leaf }) },
+            None => Sweep { since: began, cursor: None },
+        };
+        // A power cut may lose it: then more is read again.
+        let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
+        durable::replace_lightly(&self.layout().path(SWEEP), &bytes).map(|()| slice)
+    }
+
+    /// Whether there is nothing to learn of a point: it is damaged, or was read whole since `began`.
+    fn is_judged(&self, point: &PointEntry, began: UnixMillis) -> bool {
+        self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
+    }
+}
+
+/// Whether the `leaves` of `entry` have their hashes, as far as it does not show them out of the files of `below`, the
+/// point before. Ends `leaves` early once `budget` is spent, and adds what it read to `bytes`.
+fn matches(
+    layout: &Layout,
+    (entry, below): (&DiskEntry, Option<&DiskEntry>),
+    leaves: &mut Range<u64>,
+    budget: u64,
+    bytes: &mut u64,
+) -> Result<bool, Refusal> {
+    let own = leaves.start..leaves.end.min(tree::node_count(entry.bytes, LEAF_BYTES));
+    if own.is_empty() || below == Some(entry) {
+        return Ok(true);
+    }
+    let hashes = |disk: &DiskEntry| {
+        let index =
+            HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
+        index.read(own.start, own.end - own.start)
+    };
+    let (wanted, files) = (hashes(entry)?, chain::chain(layout, &entry.file)?);
+    let mut is_own = vec![true; wanted.len()];
+    if let Some(below) = below
+        && let Some(layers) = files.iter().position(|name| *name == below.file)
+        && let Ok(before) = hashes(below)
+    {
+        // By the hashes as well: damaged tables may have lost a cluster.
+        is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
+        for name in &files[..layers] {
+            mark_clusters(&OwnClusters::open(&layout.path(name))?, &own, &mut is_own)?;
+        }
+    }
+    let (content, mut buffer) = (PointDisk::open(layout, &entry.file, entry.bytes)?, vec![0; LEAF_BYTES as usize]);
+    let most = bytes.saturating_add(budget);
+    for ((leaf, wanted), _) in own.clone().zip(&wanted).zip(is_own).filter(|(_, is_own)| *is_own) {
+        let range = range_of(entry, leaf);
+        if leaf_hash(&content, entry, &range, &mut buffer) != Some(*wanted) {
+            return Ok(false);
+        }
+        let (length, run) = (range.end - range.start, content.run_at(range.start, range.end - range.start)?);
+        *bytes += if run.hole && run.length == length { 0 } else { length };
+        if *bytes >= most {
+            leaves.end = leaf + 1;
+            break;
+        }
+    }
+    Ok(wanted.len() as u64 == own.end - own.start)
+}
+
+/// Marks those of `leaves` in which `layer` has a cluster.
+fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -> Result<(), Refusal> {
+    let mut at = leaves.start * LEAF_BYTES;
+    while at < leaves.end * LEAF_BYTES {
+        let (own, end) = layer.run_at(at)?;
+        if own {
+            let (from, until) = (at / LEAF_BYTES - leaves.start, end.div_ceil(LEAF_BYTES) - leaves.start);
+            marks.iter_mut().take(until as usize).skip(from as usize).for_each(|mark| *mark = true);
+        }
+        at = end;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "sweep_test.rs"]
+mod tests;
