@@ -7,11 +7,12 @@ use std::os::unix::net::UnixListener;
 
 use landfall_proto::id::VmId;
 use landfall_replica::image::{Export, Readable, Source};
-use landfall_vm::libvirt::replicas::failover_xml::{Layer, Wanted, rewrite};
+use landfall_vm::libvirt::replicas::definition::tree::Element;
+use landfall_vm::libvirt::replicas::definition::{Layer, Wanted, derive};
 use landfall_vm::libvirt::replicas::host::{Guest, Host};
-use landfall_vm::libvirt::replicas::machine_disk;
+use landfall_vm::libvirt::replicas::machine_disk::{self, Machine};
 use landfall_vm::libvirt::replicas::role::Role;
-use landfall_vm::service::{ImageFormat, VmRole};
+use landfall_vm::service::{ImageFormat, Terms, VmRole};
 use uuid::Uuid;
 
 /// A good handshake, for a disk of [`DISK_BYTES`] with the contexts `base:allocation` and `changed`.
@@ -20,9 +21,42 @@ const DISK_BYTES: u64 = 1 << 20;
 /// What a client's request begins with.
 const REQUEST: u32 = 0x2560_9513;
 
-/// What a failover makes of a description is a description again: the VM comes home by the same way.
+/// The only places at which a text of another site may look like a path: nothing opens them.
+const TEXTS: [&str; 17] = [
+    "title",
+    "description",
+    "cmdline",
+    "entry",
+    "entry name",
+    "libosinfo:os id",
+    "clock timezone",
+    "graphics passwd",
+    "serial",
+    "wwn",
+    "vendor",
+    "product",
+    "vendor_id value",
+    "model vendor_id",
+    "source portgroup",
+    "libosinfo:libosinfo xmlns:libosinfo",
+    "libosinfo:os xmlns:libosinfo",
+];
+
+/// The paths within `element` that are not among [`TEXTS`].
+fn paths(element: &Element) -> Vec<&str> {
+    let attributes = element.attributes.iter().map(|(name, value)| (format!("{} {name}", element.name), value));
+    let values = attributes.chain([(element.name.clone(), &element.text)]);
+    let own = values.filter(|(place, value)| value.contains('/') && !TEXTS.contains(&place.as_str()));
+    own.map(|(_, value)| value.as_str()).chain(element.children.iter().flat_map(paths)).collect()
+}
+
+/// What a test or a failover derives from a description names only files that this site has chosen, also at the VM's
+/// home, and is a description again.
 pub fn domain(bytes: &[u8]) {
+    const OWN: &str = "<domain type='kvm'><os><type machine='q35'>hvm</type></os><devices><disk device='cdrom'>\
+                       <source file='/r &amp; s/own'/><target dev='sdb'/></disk></devices></domain>";
     let Ok(xml) = std::str::from_utf8(bytes) else { return };
+    let machine = Machine { xml: xml.to_owned(), is_original: bytes.len().is_multiple_of(2), ..Machine::default() };
     let guest = Guest { machines: ["q35".to_owned()].into(), kinds: ["kvm".to_owned()].into() };
     let host = Host {
         architecture: "x86_64".to_owned(),
@@ -33,19 +67,26 @@ pub fn domain(bytes: &[u8]) {
         ..Host::default()
     };
     let layer = |path: &str| Layer { path: path.into(), format: ImageFormat::Qcow2 };
-    for part in [VmRole::Test, VmRole::FailedOver] {
+    for (part, retired) in [(VmRole::Test, None), (VmRole::FailedOver, None), (VmRole::FailedOver, Some(OWN))] {
         let wanted = Wanted {
             name: "a <'&\">".to_owned(),
             id: VmId(Uuid::from_u128(7)),
-            role: Role { part, folder: "/r & s".to_owned(), autostart: false },
+            role: Role { part, folder: "/r & s/".to_owned(), autostart: false },
             disks: BTreeMap::from([("vda".to_owned(), vec![layer("/r & s/top"), layer("/r & s/base")])]),
-            variables: Some("/r & s/variables".into()),
+            direct_io: true,
+            variables: "/r & s/variables".into(),
+            files: BTreeMap::from([("kernel".to_owned(), "/r & s/kernel".into())]),
             seed: Some("/r & s/seed".into()),
+            addresses: BTreeMap::new(),
             generation: Uuid::nil(),
         };
-        let Ok(there) = rewrite(xml, &wanted, &host) else { return };
-        let home = rewrite(&there.xml, &wanted, &host);
-        assert!(home.is_ok(), "{home:?} of {}", there.xml);
+        let mut terms = Terms::default();
+        terms.retired = retired.map(str::to_owned);
+        let Ok(derived) = derive(&machine, &terms, &wanted, &host, &|_| Some(1)) else { return };
+        let (domain, original) = (Element::domain(&derived.xml), Element::domain(&derived.original));
+        assert!(domain.is_ok() && original.is_ok(), "{derived:?}");
+        let is_ours = |path: &&str| path.starts_with("/r & s/") || ["/dev/urandom", "/dev/random"].contains(path);
+        assert!(domain.iter().flat_map(paths).all(|path| is_ours(&path)), "{}", derived.xml);
     }
 }
 
@@ -55,7 +96,10 @@ pub fn machine(bytes: &[u8]) {
     whole.resize(bytes.len().next_multiple_of(4096), 0);
     super::as_file(&whole, |path| {
         let Ok(machine) = machine_disk::read(path) else { return };
-        assert!(machine.tpm.keys().all(|name| !name.contains('/') && !name.starts_with('.')), "{machine:?}");
+        assert!(
+            machine.tpm.keys().chain(machine.files.keys()).all(|name| !name.contains('/') && !name.starts_with('.')),
+            "{machine:?}"
+        );
     });
 }
 

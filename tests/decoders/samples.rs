@@ -19,7 +19,7 @@ use landfall_vm::libvirt::replicas::machine_disk::{self, Machine};
 const CONFIG: &str = include_str!("../../agent/vm/src/config/node/example.toml");
 
 /// A VM as libvirt describes it.
-const DOMAIN: &str = include_str!("../../agent/vm/src/libvirt/replicas/testdata/primary.xml");
+const DOMAIN: &str = include_str!("../../agent/vm/src/libvirt/replicas/definition/testdata/primary.xml");
 
 /// Values of settings, names, addresses.
 const TEXTS: &[&str] = &[
@@ -153,9 +153,10 @@ fn indexes() -> Vec<Vec<u8>> {
 fn machines() -> Vec<Vec<u8>> {
     let folder = tempfile::tempdir().unwrap();
     let (path, tpm) = (folder.path().join("machine"), [("tpm2-00.permall".to_owned(), vec![2; 40])].into());
-    let machine = Machine { xml: "<domain/>".to_owned(), variables: Some(vec![1; 40]), tpm, autostart: true };
+    let (xml, files) = ("<domain/>".to_owned(), [("dtb".to_owned(), vec![3; 40])].into());
+    let machine = Machine { xml, variables: Some(vec![1; 40]), tpm, autostart: true, files, is_original: true };
     machine_disk::write(&path, &machine).unwrap();
-    vec![fs::read(&path).unwrap()[..4096].to_vec()]
+    vec![fs::read(&path).unwrap()[..8192].to_vec()]
 }
 
 /// An empty state, and one to which every golden command was applied; some are refused, which leaves an answer.

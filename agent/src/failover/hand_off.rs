@@ -16,6 +16,7 @@ use crate::node::parts::Parts;
 use crate::node::targets::control_target;
 use crate::node::vm_list;
 use landfall_api::events::Happening;
+use landfall_vm::service::MISSING_AT_REPLICA;
 
 /// How long another node of this cluster may take to say what it has: less than the asking peer waits.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -134,13 +135,12 @@ pub async fn run_figures(
     }
 }
 
-/// What keeps a replica from being started where it is held. While a test runs there, nothing does.
+/// What keeps a replica from being started where it is held. A test shows that it can be, though perhaps without
+/// something that it needs.
 pub async fn obstacle(control: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
-    if state.tests.contains(&vm) {
-        return None;
-    }
-    run_figures(control, state, replica.holder, vm).await.ok()??.fault
+    let fault = run_figures(control, state, replica.holder, vm).await.ok()??.fault;
+    fault.filter(|fault| !state.tests.contains(&vm) || fault.code == MISSING_AT_REPLICA)
 }
 
 /// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.

@@ -12,6 +12,7 @@
 //! - `departing`: the node that sends a VM stops it, releases it and offers it to the other cluster;
 //! - `kept`: the other copies list what a completed failover has left;
 //! - `obstacles`: every node looks for what keeps a replica from running there, on quiet days too;
+//! - `terms`: how much of a VM's definition counts at this site;
 //! - `hand_off`: any node of the replica's cluster answers that offer by commit;
 //! - `there`: whether the VM runs at the other cluster, or could;
 //! - `locks`: every node keeps a VM whose right to run is on its way, or disputed, from being started;
@@ -54,12 +55,14 @@ mod rivals;
 mod runs;
 mod seed_image;
 pub mod sibling;
+mod terms;
 pub mod there;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub(crate) use obstacles::is_starting;
 pub(crate) use reversing::ask_to_keep;
 pub use runs::test_vm;
 

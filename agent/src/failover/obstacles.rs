@@ -25,6 +25,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a program that was found counts as there: programs go with updates of a node, which take longer than this.
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
+/// Whether a run at this step has not been started yet.
+pub(crate) fn is_starting(step: &str) -> bool {
+    matches!(step, "preparing" | "starting")
+}
+
 impl Failover {
     /// Looks again and again. Never ends.
     pub(super) async fn look_for_obstacles(&self) {
@@ -43,6 +48,8 @@ impl Failover {
                     found.remove(&vm);
                     self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
                 } else if !was_found {
+                    // The VM may have left before the cluster could commit its definition.
+                    drop(self.share_definition(vm).await);
                     // One that cannot be asked now is asked with the others next time.
                     let Ok(obstacle) = self.look_for_program(replica).await else { break };
                     if obstacle.is_none() {
@@ -60,6 +67,11 @@ impl Failover {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
         let Some(replica) = replica.filter(|_| !state.promotions.contains(&vm)) else { return self.figures(vm) };
+        // Why a test does not start.
+        let of_test = lock(&self.figures).get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
+        if of_test.is_some() && state.tests.contains(&vm) {
+            return of_test;
+        }
         match self.look_for_program(replica).await {
             Ok(Some(fault)) => Some(RunFigures { fault: Some(fault), ..self.figures(vm).unwrap_or_default() }),
             Ok(None) => self.figures(vm).filter(|figures| figures.fault.is_none()),
@@ -78,7 +90,8 @@ impl Failover {
         if command.is_empty() {
             return Ok(None);
         }
-        match timeout(SERVICE_DEADLINE, service.can_run(replica.vm.id, command)).await {
+        let terms = self.terms(replica).await?;
+        match timeout(SERVICE_DEADLINE, service.can_run_with(replica.vm.id, command, &terms)).await {
             Ok(Ok(())) => Ok(None),
             Ok(Err(refusal)) if refusal.class == Class::Refused => Ok(Some(refusal)),
             Ok(Err(refusal)) => Err(refusal),

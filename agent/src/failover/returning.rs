@@ -66,6 +66,7 @@ impl Failover {
                  start it again in the other cluster (`landfall vm enable`)",
             ));
         }
+        self.share_definition(vm).await?;
         let guard = blocking(move || {
             guard.reconcile_taken(back.id)?;
             Ok(guard)

@@ -1,7 +1,7 @@
 //! Running a replica: at its holder, from a point, for a test or for good.
 //!
-//! The command that is started comes with the VM's description, from the primary's cluster. So whoever authorizes a
-//! primary allows the commands of its VMs to be run here by a failover.
+//! A node of kind `directory` starts the command that comes from the primary's cluster: authorizing a primary allows
+//! that. A node of kind `libvirt` never does.
 //!
 //! A VM that is failed over stays at its node: if the node is silent, it may only be cut off, and another node that
 //! started the VM would run it twice.
@@ -197,7 +197,8 @@ impl Failover {
             folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
             run: run_as,
         };
-        let registered = timeout(SERVICE_DEADLINE, service.register(&registration)).await;
+        let terms = self.terms(&run.replica).await?;
+        let registered = timeout(SERVICE_DEADLINE, service.register_with(&registration, &terms)).await;
         registered.unwrap_or_else(|_| Err(silent("register a VM")))
     }
 

@@ -3,17 +3,25 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::doctor::{Finding, Level};
+use futures_util::{StreamExt, stream};
+use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Primary;
+use landfall_store::State;
 use landfall_vm::instant::Note;
+use landfall_vm::service::BOOT_FILES;
 
 use super::census::{ask, committed_names};
+use crate::failover::there::{There, ask_there};
 use crate::node::Node;
 
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// About how many VMs the other sites are asked at a time.
+const ASKED_AT_A_TIME: usize = 16;
 
 pub(super) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
@@ -38,15 +46,53 @@ pub(super) async fn of(node: &Node, vm: VmId) -> Vec<String> {
     notes.map(|(at, note)| format!("on {at}: {}; {}", note.message, note.remedy)).collect()
 }
 
-/// The notes on which somebody should act.
+/// The notes on which somebody should act, and what the other sites lack to start this one's VMs.
 pub(super) async fn findings(node: &Node) -> Vec<Finding> {
-    let names = committed_names(&node.state());
+    let state = node.state();
+    let names = committed_names(&state);
+    // Files that travel are a matter only if the other site cannot use them.
+    let is_older = |vm| {
+        let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
+        peer.is_some_and(|peer| peer.list.level.0 < Level(4))
+    };
+    let counts = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_older(note.vm);
     let finding = |(at, Note { vm, code, message, remedy }): (NodeName, Note)| {
         let (about, message) = match vm {
             Note::HOST => (at.to_string(), message),
             _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {at}: {message}")),
         };
-        Finding { level: Level::Warning, code, about, message, remedy }
+        Finding { level: Severity::Warning, code, about, message, remedy }
     };
-    collect(node, None).await.into_iter().map(finding).collect()
+    let (notes, elsewhere) = tokio::join!(collect(node, None), obstacles_elsewhere(node, &state));
+    notes.into_iter().filter(counts).map(finding).chain(elsewhere).collect()
+}
+
+/// What would refuse the planned failover of each VM that is sent from here.
+async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
+    let at_rest = |primary: &&Primary| {
+        let vm = &primary.vm.id;
+        primary.stopped.is_none() && !state.departures.contains(vm) && !state.rivals.contains(vm)
+    };
+    let asked = state.primaries.values().filter(at_rest).map(|primary| async move {
+        let Ok(There::Kept(refusal)) = tokio::time::timeout(DEADLINE, ask_there(node, state, primary)).await else {
+            return None;
+        };
+        Some(Finding {
+            level: Severity::Warning,
+            code: "replica_not_startable".to_owned(),
+            about: primary.vm.name.to_string(),
+            message: refusal.message,
+            remedy: format!(
+                "at {}: {}",
+                primary.to,
+                refusal.remedy.as_deref().unwrap_or("`landfall doctor` says more")
+            ),
+        })
+    });
+    stream::iter(asked.collect::<Vec<_>>())
+        .buffered(ASKED_AT_A_TIME)
+        .filter_map(std::future::ready)
+        .take_until(tokio::time::sleep(2 * DEADLINE))
+        .collect()
+        .await
 }

@@ -23,6 +23,11 @@ pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
 /// How often a guest is asked to shut down: one that is still starting does not notice its power button.
 pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
+/// The code with which [`VmService::can_run`] refuses a VM that starts here, but without something that it needs.
+pub const MISSING_AT_REPLICA: &str = "missing_at_replica";
+/// The code of the note that names the files of its host that travel with a VM.
+pub const BOOT_FILES: &str = "boot_files";
+
 /// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
 #[async_trait]
 pub trait VmService: Send + Sync + 'static {

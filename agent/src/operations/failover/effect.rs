@@ -9,20 +9,27 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
-use crate::failover::test_vm;
 use crate::failover::there::{There, ask_there};
+use crate::failover::{is_starting, test_vm};
 use crate::membership::peers::first_answer;
 use crate::node::parts::Parts;
 use crate::operations::failover_status::{lists, status_of};
+use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
 /// How often a wait looks again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Faults that go without anybody's help.
+const PASSING: [&str; 5] = ["node_silent", "vm_service_silent", "vm_service_unreachable", "libvirt_silent", "damaged"];
+
+/// For how long a test may fail to start before the wait ends: several tries.
+const TEST_PATIENCE: Duration = Duration::from_secs(5);
+
 /// Waits until a step has had its effect.
 pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
-    let mut missing = None;
+    let (mut missing, mut failing_since) = (None, None);
     loop {
         let state = control.node.state();
         let status = status_of(control, vm).await;
@@ -61,6 +68,15 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
                 .field("vm")
                 .remedy("run `landfall failover cancel VM` there; it discards what the VM wrote there since"));
         }
+        let is_test = matches!(step, FailoverStep::Test { .. });
+        // A node that does not answer may be back soon; one that refuses to start the VM needs a person.
+        let fails =
+            |fault: &&ErrorBody| is_test && is_starting(&status.step) && !PASSING.contains(&fault.code.as_str());
+        let fault = status.fault.as_ref().filter(fails);
+        failing_since = fault.map(|_| failing_since.unwrap_or_else(Instant::now));
+        if let Some(fault) = fault.filter(|_| failing_since.is_some_and(|since| since.elapsed() >= TEST_PATIENCE)) {
+            return Err(not_started(vm, fault));
+        }
         if Instant::now() >= deadline {
             let why = status.fault.map(|fault| fault.message).or(missing);
             let why = why.unwrap_or_else(|| format!("it is {}", status.step));
@@ -68,6 +84,13 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
+    let first = fault.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
+    Refusal::new(Class::Failed, "test_not_started", format!("the test does not start: {}", fault.message))
+        .field("vm")
+        .remedy(format!("{first}It is tried again until `landfall failover test {vm} --stop`"))
 }
 
 async fn runs_at_primary(control: &Parts, state: &State, vm: VmId) -> bool {

@@ -4,24 +4,26 @@
 //! |---|---|
 //! | only receives | defined, with disks in a folder that does not exist: nobody can start it (`replica_xml`) |
 //! | is tested | as above, and beside it one with a UUID of its own that is on no network |
-//! | is failed over | its UUID and name, made of the description in the recovery point ([`failover_xml`]) |
+//! | is failed over | its UUID and name, derived from the definition in the recovery point ([`definition`]) |
 //! | is this node's own | the same without the role |
 //!
 //! Defining the domain is the last step of each registration, and its role says which images it was made for: what a
 //! crash cut off is done again, and what is done is left alone, with all that people have changed in it since.
 
 pub(super) mod addresses;
+mod archive;
+pub mod boot_disk;
+pub mod definition;
 mod domains;
-pub mod failover_devices;
-pub mod failover_xml;
-mod firmware;
 pub(super) mod hook;
 pub mod host;
 pub mod launching;
 pub mod machine_disk;
+pub(super) mod origin;
 mod rehearsal;
 mod replica_xml;
 pub mod role;
+mod run;
 mod run_files;
 #[cfg(test)]
 mod test_node;
@@ -32,7 +34,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use landfall_proto::id::{Root, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -40,18 +42,21 @@ use landfall_replica::image::durable::{folder_of, remove};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
+use self::definition::SEED;
+use self::definition::tree::Element;
 use self::domains::{Domain, Domains};
-pub(super) use self::failover_devices::is_seed;
-use self::failover_xml::{Rewritten, Wanted, rewrite_with};
-use self::firmware::Firmware;
 use self::hook::Hook;
 use self::host::Host;
-use self::role::{ROLE, Role};
-use self::run_files::{chains, closed_folder, place_tpm};
+use self::origin::Origin;
+use self::rehearsal::Rehearsed;
+use self::role::ROLE;
+use self::run_files::closed_folder;
+use super::edits::{child, content};
+pub use super::retired::retired_definition;
 use super::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::instant::Note;
-use crate::service::{Registration, Run, Terms, VmRole};
+use crate::service::{Registration, Terms, VmRole};
 
 /// The folder of the locks, within that of the service.
 const LOCKS: &str = "locked";
@@ -71,8 +76,8 @@ pub struct Replicas {
     /// Whether the hook is proven to work, since this service runs.
     proven: Mutex<bool>,
     usual: OnceCell<Host>,
-    /// The replicas that could run here: their folders, and the content of the `machine` disk for which that is known.
-    able: std::sync::Mutex<BTreeMap<VmId, (PathBuf, Root)>>,
+    /// The replicas that could run here.
+    rehearsed: std::sync::Mutex<BTreeMap<VmId, Rehearsed>>,
     /// How long a failed-over VM may take to shut down.
     patience: Duration,
 }
@@ -95,13 +100,13 @@ impl Replicas {
             root,
             proven: Mutex::new(false),
             usual: OnceCell::new(),
-            able: std::sync::Mutex::default(),
+            rehearsed: std::sync::Mutex::default(),
             patience: SHUTDOWN,
         }
     }
 
     /// Registers a replica, or what a failover starts of it. Repeating it is harmless.
-    pub async fn register(&self, registration: &Registration, _terms: &Terms) -> Result<(), Refusal> {
+    pub async fn register(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let id = registration.vm.id;
         let found = self.domains.find(id).await?;
         if let Some(Domain { name, role: None, .. }) = &found {
@@ -113,7 +118,7 @@ impl Replicas {
         }
         match &registration.run {
             None => self.register_replica(registration, found).await,
-            Some(run) => self.register_run(registration, run, found).await,
+            Some(run) => self.register_run(registration, run, terms, found).await,
         }
     }
 
@@ -126,60 +131,12 @@ impl Replicas {
             if ran {
                 self.domains.refuse_running(id).await?;
                 self.forget(id).await?;
+                self.forget_origin(id).await?;
             }
             if ran || found.name != name {
-                self.domains.undefine(&found, false).await?;
+                self.domains.undefine(&found).await?;
             }
         }
-        self.domains.define(id, xml).await
-    }
-
-    async fn register_run(&self, wanted: &Registration, run: &Run, found: Option<Domain>) -> Result<(), Refusal> {
-        let id = wanted.vm.id;
-        let Some(image) = run.images.iter().find(|image| image.target.as_str() == machine_disk::TARGET) else {
-            return Err(launching::no_description(&run.command));
-        };
-        let (image, images) = (image.path.clone(), folder_of(&image.path).to_owned());
-        let part = if run.test { VmRole::Test } else { VmRole::FailedOver };
-        let role = Role { part, folder: images.to_string_lossy().into_owned(), autostart: false };
-        let known = found.as_ref().and_then(|found| found.role.as_ref());
-        if known.is_some_and(|known| known.part == part && known.folder == role.folder) {
-            return Ok(());
-        }
-        self.domains.refuse_running(id).await?;
-        let name = self.domains.free_name(wanted.vm.name.as_str(), id).await?;
-        let (disks, root) = (run.images.clone(), self.root.clone());
-        let (firmware, machine, disks) = blocking(move || {
-            let machine = machine_disk::read(&image)?;
-            Ok((Firmware::of(&root, &machine)?, machine, chains(&disks)?))
-        })
-        .await?;
-        let wanted = Wanted {
-            name: name.clone(),
-            id,
-            generation: run_files::generation(&images, id),
-            role: Role { autostart: machine.autostart && !run.test, ..role },
-            disks,
-            variables: machine.variables.is_some().then(|| run_files::variables(&images)),
-            seed: run.seed.clone(),
-        };
-        let Rewritten { xml, notes, obstacles } = rewrite_with(&machine.xml, &wanted, &self.host().await?, firmware)?;
-        if let Some(obstacle) = obstacles.into_iter().next() {
-            return Err(obstacle);
-        }
-        let (root, placed) = (self.root.clone(), xml.clone());
-        blocking(move || {
-            if let Some(variables) = machine.variables.as_ref().filter(|_| firmware != Firmware::Unfit) {
-                run_files::place_variables(&images, variables)?;
-            }
-            place_tpm(&root, &placed, &machine.tpm)
-        })
-        .await?;
-        if let Some(found) = found.filter(|found| found.name != name) {
-            self.domains.undefine(&found, false).await?;
-        }
-        // Before the domain, after which this is not done again.
-        self.set_notes(id, notes).await?;
         self.domains.define(id, xml).await
     }
 
@@ -187,7 +144,8 @@ impl Replicas {
     pub async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         if let Some(found) = self.domains.find(vm).await?.filter(|found| found.role.is_some()) {
             self.domains.switch_off(vm).await?;
-            self.domains.undefine(&found, false).await?;
+            self.domains.undefine(&found).await?;
+            self.forget_origin(vm).await?;
         }
         self.forget(vm).await
     }
@@ -245,8 +203,8 @@ impl Replicas {
             timeout(self.patience, off).await.unwrap_or(Ok(()))?;
             self.domains.switch_off(vm).await?;
         }
-        let (root, xml) = (self.root.clone(), found.xml);
-        blocking(move || run_files::keep(&root, &xml, Path::new(&role.folder), role.autostart)).await
+        let (root, xml, origin) = (self.root.clone(), found.xml, self.origin(vm));
+        blocking(move || run_files::keep(&root, &xml, &origin, Path::new(&role.folder), role.autostart)).await
     }
 
     /// Makes a failed-over VM one of this node's own, whether it runs or not.
@@ -285,7 +243,8 @@ impl Replicas {
             hook::write(&file, &xml, 0o600)
         })
         .await?;
-        self.domains.undefine(&found, true).await
+        self.domains.undefine_keeping_tpm(&found, &self.root).await?;
+        self.forget_origin(vm).await
     }
 
     /// Keeps a VM from being started on this host, whoever asks, or gives it free. Refused while libvirt does not heed it.
@@ -326,43 +285,6 @@ impl Replicas {
         Ok(())
     }
 
-    /// Whether a VM with this command can run here. Of a replica on this node that is known for its newest recovery
-    /// point; [`Replicas::notes`] then has what a failover would change.
-    pub async fn can_run(&self, vm: VmId, command: &[String], _terms: &Terms) -> Result<(), Refusal> {
-        if !command.is_empty() && !launching::is_libvirt(command) {
-            return Err(launching::needs_folders(command));
-        }
-        let known = self.able().get(&vm).cloned();
-        let folder = match &known {
-            Some((folder, _)) => folder.clone(),
-            None => match self.domains.find(vm).await?.and_then(|found| found.role) {
-                Some(role) if role.part == VmRole::Replica => role.folder.into(),
-                _ => return Ok(()),
-            },
-        };
-        let within = folder.clone();
-        let Some(newest) = blocking(move || rehearsal::newest(&within)).await? else { return Ok(()) };
-        let root = newest.root;
-        if known.is_some_and(|(_, able)| able == root) {
-            return Ok(());
-        }
-        let (host, host_root) = (self.host().await?, self.root.clone());
-        let Rewritten { notes, obstacles, .. } =
-            blocking(move || rehearsal::rehearse(vm, &newest, &host, &host_root)).await?;
-        if let Some(obstacle) = obstacles.into_iter().next() {
-            return Err(obstacle);
-        }
-        let later = |note: Note| Note { message: format!("after a failover to this node: {}", note.message), ..note };
-        // Such a note must go when the operator has given this node the network or the firmware.
-        let awaits_remedy =
-            notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out"));
-        self.set_notes(vm, notes.into_iter().map(later).collect()).await?;
-        if !awaits_remedy {
-            self.able().insert(vm, (folder, root));
-        }
-        Ok(())
-    }
-
     /// What a failover has changed in the VMs that it runs here, and would change in the replicas.
     pub async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         let folder = self.folder.join("notes");
@@ -377,6 +299,7 @@ impl Replicas {
     async fn set_notes(&self, vm: VmId, notes: Vec<Note>) -> Result<(), Refusal> {
         let file = self.folder.join("notes").join(format!("{vm}.json"));
         blocking(move || match serde_json::to_string(&notes) {
+            Ok(text) if fs::read(&file).is_ok_and(|known| known == text.as_bytes()) => Ok(()),
             Ok(text) if !notes.is_empty() => {
                 hook::create_folder(folder_of(&file))?;
                 hook::write(&file, &text, 0o600)
@@ -388,22 +311,33 @@ impl Replicas {
 
     /// Forgets what is known of a VM as a replica, or as one that is failed over.
     async fn forget(&self, vm: VmId) -> Result<(), Refusal> {
-        self.able().remove(&vm);
+        self.rehearsed().remove(&vm);
         self.set_notes(vm, Vec::new()).await
     }
 
-    fn able(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, (PathBuf, Root)>> {
-        self.able.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rehearsed(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, Rehearsed>> {
+        self.rehearsed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn host(&self) -> Result<Host, Refusal> {
-        Host::read(&self.domains.virsh, &self.root, &self.networks).await
+    fn origin(&self, vm: VmId) -> Origin {
+        Origin::of(&self.folder, vm)
+    }
+
+    async fn forget_origin(&self, vm: VmId) -> Result<(), Refusal> {
+        let origin = self.origin(vm);
+        blocking(move || origin.remove()).await
     }
 
     /// What does not change while this service runs: its kinds of domains, and QEMU's user.
     async fn usual(&self) -> Result<&Host, Refusal> {
-        self.usual.get_or_try_init(|| self.host()).await
+        let any = Element::default();
+        self.usual.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
     }
+}
+
+/// Whether a disk is the one that gives a failed-over guest its addresses.
+pub(super) fn is_seed(disk: roxmltree::Node<'_, '_>) -> bool {
+    child(disk, "serial").is_some_and(|serial| content(serial) == SEED)
 }
 
 /// Whether `vm` is locked by the service whose folder of replicas is `folder`.

@@ -18,6 +18,11 @@ pub(super) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
     replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
 }
 
+/// The definition that `vm` had when the service of `vm_path` set it aside for the promotion `id`. Blocks.
+pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
+    fs::read_to_string(file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)).ok()
+}
+
 /// The image files that `vm` had for itself when the service of `vm_path` set it aside, by their targets. Blocks.
 pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     let (folder, prefix) = (vm_path.join(PRIVATE).join(REPLICAS).join(RETIRED), format!("{vm}."));

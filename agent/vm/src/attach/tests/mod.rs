@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::service::{
-    FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Thawed, VmReport, VmService,
+    FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmService,
 };
 
 /// A VM service that notes what it is asked and answers what it is told to.
@@ -61,6 +61,16 @@ impl VmService for Scripted {
     }
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
         self.note(format!("start {vm}"))
+    }
+    async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        if terms.trusted {
+            self.note(format!("{terms:?}"))?;
+        }
+        self.register(registration).await
+    }
+    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
+        self.note(format!("{terms:?}"))?;
+        self.can_run(vm, command).await
     }
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         self.note(format!("can run {vm} {command:?}"))

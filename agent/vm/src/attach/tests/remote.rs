@@ -94,6 +94,9 @@ async fn every_call_and_every_answer_survives_the_socket() {
     remote.lock(vm_id(7), false).await.unwrap();
     assert_eq!(remote.freeze(vm_id(7), Duration::from_millis(1500)).await.unwrap(), service.frozen.clone().unwrap());
     assert!(remote.thaw(FreezeId(9)).await.unwrap().held);
+    let terms = Terms { trusted: true, retired: Some("<domain/>".to_owned()), ..Default::default() };
+    remote.register_with(&registration, &terms).await.unwrap();
+    remote.can_run_with(vm_id(7), &[], &terms).await.unwrap();
     let id = vm_id(7);
     let expected = [
         "probe".to_owned(),
@@ -110,6 +113,10 @@ async fn every_call_and_every_answer_survives_the_socket() {
         format!("lock {id} false"),
         format!("freeze {id} 1500"),
         "thaw 9".to_owned(),
+        format!("{terms:?}"),
+        format!("register {registration:?}"),
+        format!("{terms:?}"),
+        format!("can run {id} []"),
     ];
     assert_eq!(service.calls(), expected);
 }
@@ -244,6 +251,7 @@ async fn a_service_of_an_older_version_can_do_what_it_could() {
     });
     let remote = Remote::new(folder.path().join("s.sock"));
     remote.can_run(vm_id(7), &["qemu".to_owned()]).await.unwrap();
+    remote.can_run_with(vm_id(7), &[], &Default::default()).await.unwrap();
     remote.retain_formats(vm_id(7), &[]).await.unwrap();
     assert_eq!(remote.abilities().await.unwrap(), Abilities::default());
     assert_eq!(remote.notes().await.unwrap(), Vec::new());

@@ -1,17 +1,18 @@
 //! The domains of this host's libvirt, as far as replicas need them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::durable::{folder_of, remove};
+use landfall_replica::image::durable::{folder_of, remove, rename};
 
+use super::definition::tree::Element;
 use super::hook::{create_folder, write};
+use super::machine_disk::{tpm_folder, variables_file, within};
 use super::role::Role;
-use super::{failover_xml, machine_disk};
 use crate::aside::blocking;
-use crate::libvirt::edits::read;
+use crate::libvirt::edits::{child, content, read};
 use crate::libvirt::virsh::{ASK, CHANGE, Trouble, Virsh};
 use crate::service::VmRole;
 
@@ -41,7 +42,8 @@ impl Domains {
         };
         let (name, role) = {
             let document = read(&xml)?;
-            (failover_xml::name(document.root_element()), Role::of(document.root_element()))
+            let root = document.root_element();
+            (child(root, "name").map(content).unwrap_or_default(), Role::of(root))
         };
         Ok(Some(Domain { id: vm, name, xml, role }))
     }
@@ -120,21 +122,37 @@ impl Domains {
         })
     }
 
-    /// Removes the domain of a VM that is off. Its files stay, and with `keep_tpm` the state of its TPM too.
-    pub(super) async fn undefine(&self, domain: &Domain, keep_tpm: bool) -> Result<(), Refusal> {
+    /// Removes the domain of a VM that is off, and the state of its TPM. Its other files stay.
+    pub(super) async fn undefine(&self, domain: &Domain) -> Result<(), Refusal> {
+        self.undefine_with(domain, None).await
+    }
+
+    /// The same, but the state of its TPM stays too. `root` is that of libvirt's daemon.
+    pub(super) async fn undefine_keeping_tpm(&self, domain: &Domain, root: &Path) -> Result<(), Refusal> {
+        let described = Element::domain(&domain.xml)?;
+        if described.all("devices/tpm").is_empty() {
+            return self.undefine(domain).await;
+        }
+        let kept = self.undefine_with(domain, Some("--keep-tpm")).await;
+        let Some(state) = tpm_folder(&described).filter(|_| kept.is_err()) else { return kept };
+        // libvirt 8.0 has no such flag, and removes the VM's whole folder: that is out of its way meanwhile.
+        let folder = within(root, folder_of(&state));
+        if !folder.ends_with(domain.id.to_string()) {
+            return kept;
+        }
+        let aside = folder.with_extension("kept");
+        let moved =
+            |from: PathBuf, to: PathBuf| blocking(move || if from.exists() { rename(&from, &to) } else { Ok(()) });
+        moved(folder.clone(), aside.clone()).await?;
+        let undefined = self.undefine(domain).await;
+        moved(aside, folder).await.and(undefined)
+    }
+
+    async fn undefine_with(&self, domain: &Domain, flag: Option<&str>) -> Result<(), Refusal> {
         let id = domain.id.to_string();
         let mut words = vec!["undefine", &id, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
-        let (has_variables, has_tpm) = {
-            let document = read(&domain.xml)?;
-            let root = document.root_element();
-            (machine_disk::variables_file(root).is_some(), machine_disk::tpm_folder(root).is_some())
-        };
-        if has_variables {
-            words.push("--keep-nvram");
-        }
-        if has_tpm && keep_tpm {
-            words.push("--keep-tpm");
-        }
+        words.extend(variables_file(&Element::domain(&domain.xml)?).map(|_| "--keep-nvram"));
+        words.extend(flag);
         match self.virsh.run(CHANGE, &words).await {
             Err(failure) if failure.trouble != Trouble::NoDomain => Err(failure.into()),
             _ => Ok(()),

@@ -7,10 +7,16 @@ use std::path::Path;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
+use super::definition::tree::Element;
+use super::machine_disk::within;
+use crate::libvirt::host::field;
 use crate::libvirt::virsh::{ASK, Virsh};
 
 /// Where the kernel lists the network interfaces.
 const INTERFACES: &str = "sys/class/net";
+
+/// The folders of the descriptions by which libvirt chooses firmware (QEMU's `docs/interop/firmware.json`).
+const FIRMWARE: [&str; 2] = ["usr/share/qemu/firmware", "etc/qemu/firmware"];
 
 /// The largest size of a page, in KiB, that a kernel uses for all memory: that of some ARM hosts.
 const USUAL_PAGE: u32 = 64;
@@ -32,6 +38,16 @@ pub struct Host {
     pub huge_pages: bool,
     /// Whether there is UEFI firmware for VMs.
     pub uefi: bool,
+    /// That firmware, in the order in which libvirt prefers it.
+    pub firmware: Vec<Firmware>,
+    /// The size of each file in the folders of that, by its path: older firmware has no description.
+    pub firmware_files: BTreeMap<String, u64>,
+    /// The version of libvirt's daemon.
+    pub version: (u32, u32),
+    /// The UUIDs of libvirt's secrets.
+    pub secrets: BTreeSet<String>,
+    /// The names of its network filters.
+    pub filters: BTreeSet<String>,
     /// Whether TPMs can be emulated.
     pub tpm: bool,
     /// The kinds of displays.
@@ -57,15 +73,57 @@ pub struct Guest {
     pub kinds: BTreeSet<String>,
 }
 
+/// UEFI firmware, as its package describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Firmware {
+    /// The file with its code.
+    pub code: String,
+    /// The file with the variables of a new VM.
+    pub template: String,
+    /// The size of that.
+    pub variables: u64,
+    /// Whether it does Secure Boot.
+    pub secure: bool,
+}
+
+impl Guest {
+    /// The machine type `wanted`, or else the newest of its family.
+    pub fn machine_for(&self, wanted: &str) -> Option<&str> {
+        let family = || self.machines.get(["q35", "virt", "pc"].into_iter().find(|family| wanted.contains(family))?);
+        self.machines.get(wanted).or_else(family).map(String::as_str)
+    }
+}
+
 impl Host {
-    /// Asks libvirt, and looks into `root`, which is `/` where libvirt's daemon has no root of its own.
-    pub async fn read(virsh: &Virsh, root: &Path, renamed: &BTreeMap<String, String>) -> Result<Self, Refusal> {
-        let questions: [&[&str]; 3] = [&["capabilities"], &["domcapabilities"], &["net-list", "--name"]];
+    /// What this host has for a VM such as `domain`. Asks libvirt, and looks into `root`, which is `/` if libvirt's daemon
+    /// has no root of its own.
+    pub async fn read(
+        virsh: &Virsh,
+        root: &Path,
+        renamed: &BTreeMap<String, String>,
+        domain: &Element,
+    ) -> Result<Self, Refusal> {
+        let questions: [&[&str]; 5] = [
+            &["capabilities"],
+            &["version", "--daemon"],
+            &["net-list", "--name"],
+            &["secret-list"],
+            &["nwfilter-list"],
+        ];
         let (answers, failure) = virsh.each(ASK, &questions).await?;
-        let [capabilities, domains, networks] = [0, 1, 2].map(|number| answers[number].trim());
-        // The last question alone may fail: a host without libvirt's networks has none to offer.
-        let mut host = Self::parse(capabilities, domains).map_err(|unread| failure.map_or(unread, Refusal::from))?;
-        host.networks = networks.lines().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        // The lists may fail: a host without the driver has nothing of it to offer.
+        let mut host = Self::parse(answers[0].trim()).map_err(|unread| failure.map_or(unread, Refusal::from))?;
+        let mut numbers = field(&answers[1], "Running against daemon:").unwrap_or_default().split('.');
+        // One that cannot be read is newer than this program.
+        let mut number = || numbers.next().and_then(|number| number.parse().ok()).unwrap_or(u32::MAX);
+        host.version = (number(), number());
+        let rows = |answer: usize| answers[answer].lines().map(str::trim).filter(|row| !row.is_empty());
+        host.networks = rows(2).map(str::to_owned).collect();
+        host.secrets = rows(3).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect();
+        host.filters = rows(4).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
+        let answer = virsh.run(ASK, &host.question(domain)).await?;
+        host.take_domain_capabilities(answer.trim())?;
+        host.find_firmware(root);
         host.renamed.clone_from(renamed);
         for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
@@ -75,8 +133,43 @@ impl Host {
         Ok(host)
     }
 
-    fn parse(capabilities: &str, domains: &str) -> Result<Self, Refusal> {
-        let (capabilities, domains) = (document("capabilities", capabilities)?, document("domcapabilities", domains)?);
+    /// What a VM can have depends on its machine: RHEL has UEFI for q35 alone. Only words of this host are in the question.
+    fn question(&self, domain: &Element) -> Vec<&str> {
+        let wanted = |attribute| domain.child("os").and_then(|os| os.of_child("type", attribute));
+        let mut question = vec!["domcapabilities"];
+        if let Some((architecture, guest)) = self.guests.get_key_value(wanted("arch").unwrap_or(&self.architecture)) {
+            question.extend(["--arch", architecture]);
+            let kind = domain.get("type").and_then(|kind| guest.kinds.get(kind)).or(guest.kinds.first());
+            question.extend(kind.into_iter().flat_map(|kind| ["--virttype", kind]));
+            let machine = wanted("machine").and_then(|machine| guest.machine_for(machine));
+            question.extend(machine.into_iter().flat_map(|machine| ["--machine", machine]));
+        }
+        question
+    }
+
+    fn find_firmware(&mut self, root: &Path) {
+        let size = |path: &Path| fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len());
+        let files = FIRMWARE.iter().flat_map(|folder| fs::read_dir(root.join(folder))).flatten().flatten();
+        let files: BTreeMap<_, _> = files.map(|file| (file.file_name(), file.path())).collect();
+        let described = |file: &std::path::PathBuf| {
+            let json: serde_json::Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+            let path = |part: &str| json["mapping"][part]["filename"].as_str().map(str::to_owned);
+            json["targets"].as_array()?.iter().find(|target| target["architecture"] == self.architecture.as_str())?;
+            let secure = json["features"].as_array()?.iter().any(|feature| feature == "secure-boot");
+            let (code, template) = (path("executable")?, path("nvram-template")?);
+            Some(Firmware { variables: size(&within(root, Path::new(&template)))?, code, template, secure })
+        };
+        self.firmware = files.values().filter_map(described).collect();
+        for folder in self.firmware.iter().filter_map(|firmware| Path::new(&firmware.code).parent()) {
+            for file in fs::read_dir(within(root, folder)).into_iter().flatten().flatten() {
+                let path = folder.join(file.file_name()).to_string_lossy().into_owned();
+                self.firmware_files.extend(size(&file.path()).map(|bytes| (path, bytes)));
+            }
+        }
+    }
+
+    fn parse(capabilities: &str) -> Result<Self, Refusal> {
+        let capabilities = document("capabilities", capabilities)?;
         let mut host = Self::default();
         for element in capabilities.descendants() {
             let number = |name| element.attribute(name).and_then(|id| id.parse().ok()).unwrap_or_default();
@@ -107,17 +200,22 @@ impl Host {
                 _ => {}
             }
         }
+        Ok(host)
+    }
+
+    fn take_domain_capabilities(&mut self, answer: &str) -> Result<(), Refusal> {
+        let domains = document("domcapabilities", answer)?;
         let values = |device: &str, name: &str| -> BTreeSet<String> {
             let named = |node: &Node<'_, '_>| node.has_tag_name("enum") && node.attribute("name") == Some(name);
             let device = domains.descendants().filter(|node| node.has_tag_name(device));
             let lists = device.flat_map(|device| device.children().filter(named).collect::<Vec<_>>());
             lists.flat_map(|list| list.children().filter(|value| value.has_tag_name("value")).map(text)).collect()
         };
-        host.uefi = values("os", "firmware").contains("efi");
-        host.tpm = values("tpm", "backendModel").contains("emulator");
-        host.displays = values("graphics", "type");
-        host.video = values("video", "modelType");
-        Ok(host)
+        self.uefi = values("os", "firmware").contains("efi");
+        self.tpm = values("tpm", "backendModel").contains("emulator");
+        self.displays = values("graphics", "type");
+        self.video = values("video", "modelType");
+        Ok(())
     }
 
     /// The kind of the fastest domains of this host's own architecture.
@@ -163,16 +261,32 @@ pub(super) mod tests {
         <tpm supported='yes'><enum name='backendModel'><value>emulator</value></enum></tpm></devices>\
         </domainCapabilities>";
 
+    fn parse(capabilities: &str, domains: &str) -> Result<Host, Refusal> {
+        let mut host = Host::parse(capabilities)?;
+        host.take_domain_capabilities(domains).map(|()| host)
+    }
+
     /// A host with QEMU 7.2, the bridge `br-dr`, and the network `default`.
     pub(crate) fn host() -> Host {
         let set = |name: &str| BTreeSet::from([name.to_owned()]);
         Host {
+            version: (9, 0),
             bridges: set("br-dr"),
             interfaces: set("ovs0"),
             networks: set("default"),
             renamed: BTreeMap::from([("br0".to_owned(), "br-dr".to_owned())]),
-            ..Host::parse(CAPABILITIES, DOMAINS).unwrap()
+            ..parse(CAPABILITIES, DOMAINS).unwrap()
         }
+    }
+
+    #[test]
+    fn libvirt_is_asked_about_the_machine_of_the_vm_in_words_of_this_host() {
+        let asked = |kind: &str, machine: &str| {
+            let xml = format!("<domain type='{kind}'><os><type arch='x86_64' machine='{machine}'/></os></domain>");
+            host().question(&Element::domain(&xml).unwrap()).join(" ")
+        };
+        assert_eq!(asked("qemu", "pc-q35-7.2"), "domcapabilities --arch x86_64 --virttype qemu --machine pc-q35-7.2");
+        assert_eq!(asked("--help", "pc-q35-rhel9.4.0"), "domcapabilities --arch x86_64 --virttype kvm --machine q35");
     }
 
     #[test]
@@ -182,12 +296,12 @@ pub(super) mod tests {
         assert!(host.guests["x86_64"].machines.contains("q35") && !host.guests["i686"].machines.contains("q35"));
         assert_eq!((host.kind(), host.user, host.huge_pages), ("kvm", 64055, false));
         let capabilities = CAPABILITIES.replace("size='2048'>0<", "size='2048'>16<");
-        assert!(Host::parse(&capabilities, DOMAINS).unwrap().huge_pages);
+        assert!(parse(&capabilities, DOMAINS).unwrap().huge_pages);
         assert!(host.uefi && host.tpm && host.displays.contains("vnc") && host.video.contains("vga"));
         assert_eq!([host.name_of("br0"), host.name_of("br1")], ["br-dr", "br1"]);
         let bare =
-            Host::parse("<capabilities/>", "<domainCapabilities><os><enum name='firmware'/></os></domainCapabilities>");
+            parse("<capabilities/>", "<domainCapabilities><os><enum name='firmware'/></os></domainCapabilities>");
         assert!(!bare.as_ref().unwrap().uefi && bare.unwrap().kind() == "qemu");
-        assert!(Host::parse("", DOMAINS).unwrap_err().remedy.unwrap().contains("virsh capabilities"));
+        assert!(parse("", DOMAINS).unwrap_err().remedy.unwrap().contains("virsh capabilities"));
     }
 }

@@ -4,28 +4,27 @@
 //! point has those that belong to it. The disk is a tar of fixed size:
 //!
 //! ```text
-//!   domain.xml    what `virsh dumpxml --inactive --security-info` gives
+//!   domain.xml    its definition, as `virsh dumpxml --inactive --security-info` gives one
+//!   original      there, and empty, if no site has adapted that
+//!   files/NAME    its small boot files, such as a cloud-init seed
 //!   nvram         the UEFI variables; missing where the VM has none
 //!   tpm/NAME      the files of its TPM's state
 //!   autostart     there, and empty, where the VM starts with its host
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, ErrorKind, Read};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::durable::{fault, temporary};
-use landfall_replica::image::source::{Readable, Source};
-use landfall_replica::image::{Image, ImageFormat, qcow2};
-use roxmltree::Node;
-use tar::{Archive, Builder, EntryType, Header};
+use landfall_replica::image::durable::fault;
+use tar::Archive;
 
-use crate::libvirt::edits::{Edits, child, content, read as read_domain};
-use crate::libvirt::marks::MARKS;
+use super::archive::{Content, Packing, damaged, name_of};
+use super::definition::files::{self, Kind, is_medium};
+use super::definition::tree::Element;
 
 /// The disk's name among those of its VM.
 pub const TARGET: &str = "machine";
@@ -33,14 +32,18 @@ pub const TARGET: &str = "machine";
 pub const BYTES: u64 = 8 << 20;
 /// The longest description: libvirt's own bound for what it sends is 32 MiB, a VM with a hundred devices has 60 KiB.
 const XML_MAX: u64 = 1 << 20;
-/// The most files of a TPM's state: swtpm has three.
-const TPM_FILES_MAX: usize = 16;
+/// The most files of a TPM's state, of which swtpm has three, and the most boot files.
+const FILES_MAX: usize = 16;
+/// The room that boot files leave for the description, and for the headers of all files.
+const RESERVED: u64 = XML_MAX + (64 << 10);
 /// How often files that change are read anew: a guest writes them when it starts, and hardly ever later.
 const READINGS: usize = 10;
 
 const XML: &str = "domain.xml";
 const VARIABLES: &str = "nvram";
 const TPM: &str = "tpm/";
+const FILES: &str = "files/";
+const ORIGINAL: &str = "original";
 const AUTOSTART: &str = "autostart";
 
 /// What a VM is beside its disks.
@@ -54,82 +57,43 @@ pub struct Machine {
     pub tpm: BTreeMap<String, Vec<u8>>,
     /// Whether it starts with its host.
     pub autostart: bool,
+    /// Its small boot files by name.
+    pub files: BTreeMap<String, Vec<u8>>,
+    /// Whether the description is the VM's definition. Version 0.1.0 sends what a failover has made of it.
+    pub is_original: bool,
 }
 
-/// Writes the disk, whole or not at all. The same machine gives the same bytes, so that nothing of it is sent again.
-/// Not synced: it is read at once, and made anew for the next instant.
+/// Whether the disk `target` of a recovery point is one that the guest has.
+pub(super) fn is_disk_of_guest(target: &str) -> bool {
+    target != TARGET && target != super::boot_disk::TARGET
+}
+
+/// Writes the disk, whole or not at all. Not synced: it is read at once, and made anew for the next instant.
 pub fn write(path: &Path, machine: &Machine) -> Result<(), Refusal> {
-    let failed = |error: io::Error| fault("write", path, &error);
-    let fresh = temporary(path);
-    // It has the passwords of displays.
-    let options = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh);
-    let mut archive = Builder::new(BufWriter::new(options.map_err(failed)?));
-    let mut add = |name: &str, bytes: &[u8]| {
-        let mut header = Header::new_ustar();
-        header.set_size(bytes.len() as u64);
-        header.set_mode(0o600);
-        header.set_entry_type(EntryType::Regular);
-        archive.append_data(&mut header, name, bytes).map_err(failed)
-    };
+    let mut packing = Packing::begin(path)?;
+    let mut add = |name: &str, bytes: &[u8]| packing.add(name, bytes.len() as u64, bytes);
     add(XML, machine.xml.as_bytes())?;
-    if machine.autostart {
-        add(AUTOSTART, &[])?;
+    for (name, _) in [(AUTOSTART, machine.autostart), (ORIGINAL, machine.is_original)].iter().filter(|flag| flag.1) {
+        add(name, &[])?;
     }
-    for (name, bytes) in &machine.tpm {
-        add(&format!("{TPM}{name}"), bytes)?;
+    for (folder, files) in [(TPM, &machine.tpm), (FILES, &machine.files)] {
+        files.iter().try_for_each(|(name, bytes)| add(&format!("{folder}{name}"), bytes))?;
     }
     if let Some(variables) = &machine.variables {
         add(VARIABLES, variables)?;
     }
-    let file = archive.into_inner().and_then(|file| Ok(file.into_inner()?)).map_err(failed)?;
-    let written = file.metadata().map_err(failed)?.len();
-    if written > BYTES {
-        drop(fs::remove_file(&fresh));
-        let message = format!(
-            "the VM's description, UEFI variables and TPM state have {written} bytes, more than the {BYTES} that travel"
-        );
-        return Err(Refusal::new(Class::Refused, "machine_too_large", message)
-            .field("vm")
-            .remedy("shorten its description: `virsh dumpxml VM | wc -c` shows how long it is"));
-    }
-    file.set_len(BYTES).map_err(failed)?;
-    fs::rename(&fresh, path).map_err(failed)
+    packing.finish(BYTES, false)
 }
 
 /// Reads the disk out of an image, or out of the chain of a recovery point. Blocks.
 pub fn read(image: &Path) -> Result<Machine, Refusal> {
-    let format = if is_overlay(image) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
-    let bytes = match format {
-        ImageFormat::Qcow2 => qcow2::inspect(image)?.bytes,
-        _ => fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len(),
-    };
-    if bytes > BYTES {
-        return Err(damaged(image, &format!("has {bytes} bytes, more than {BYTES}")));
-    }
-    let source = Source::open(&Image { target: TARGET.parse()?, path: image.to_owned(), format, bytes })?;
-    let mut content = vec![0; usize::try_from(bytes).unwrap_or_default()];
-    source.read_at(0, &mut content)?;
-    unpack(image, &content)
-}
-
-/// Whether an image of a run is an overlay: by its name, since a guest can make a raw disk look like one.
-pub(super) fn is_overlay(image: &Path) -> bool {
-    image.extension().is_some_and(|extension| extension == "qcow2")
-}
-
-fn unpack(image: &Path, content: &[u8]) -> Result<Machine, Refusal> {
     let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
     let (mut machine, mut has_xml) = (Machine::default(), false);
-    for entry in Archive::new(content).entries().map_err(broken)? {
+    for entry in Archive::new(Content::open(image, BYTES)?).entries().map_err(broken)? {
         let mut entry = entry.map_err(broken)?;
-        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        if entry.header().entry_type() != EntryType::Regular {
-            return Err(damaged(image, &format!("has {}, which is not a plain file", quoted(&name))));
-        }
+        let (name, mut bytes) = (name_of(image, &entry)?, Vec::new());
         // Sizes are the archive's own words: nothing longer than itself is read.
-        let (size, mut bytes) = (entry.size(), Vec::new());
-        entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(broken)?;
-        if bytes.len() as u64 != size {
+        if entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(broken)? as u64 != entry.size() {
             return Err(damaged(image, &format!("ends within {}", quoted(&name))));
         }
         match name.as_str() {
@@ -142,13 +106,18 @@ fn unpack(image: &Path, content: &[u8]) -> Result<Machine, Refusal> {
             }
             VARIABLES => machine.variables = Some(bytes),
             AUTOSTART => machine.autostart = true,
+            ORIGINAL => machine.is_original = true,
             other => {
-                // What a newer version adds is none of ours.
-                let Some(file) = other.strip_prefix(TPM) else { continue };
-                if !is_plain(file) || machine.tpm.len() == TPM_FILES_MAX {
-                    return Err(damaged(image, &format!("has {}, which is no file of a TPM's state", quoted(other))));
+                let (files, file) = match (other.strip_prefix(TPM), other.strip_prefix(FILES)) {
+                    (Some(file), _) => (&mut machine.tpm, file),
+                    (_, Some(file)) => (&mut machine.files, file),
+                    // What a newer version adds is none of ours.
+                    _ => continue,
+                };
+                if !is_plain(file) || files.len() == FILES_MAX {
+                    return Err(damaged(image, &format!("has {}, which no VM's site writes", quoted(other))));
                 }
-                machine.tpm.insert(file.to_owned(), bytes);
+                files.insert(file.to_owned(), bytes);
             }
         }
     }
@@ -162,34 +131,24 @@ fn is_plain(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-fn damaged(image: &Path, why: &str) -> Refusal {
-    Refusal::new(Class::Refused, "machine_damaged", format!("{} {why}", quoted(&image.to_string_lossy())))
-        .field("point")
-        .remedy("choose another recovery point: `landfall point list VM` shows them")
-}
-
-/// Collects what belongs to the VM that `xml` describes. `root` is `/` where libvirt's daemon has no root of its own.
-/// Blocks.
+/// Collects what belongs to the domain of this host that `xml` describes. `root` is `/` if libvirt's daemon has no root
+/// of its own. Blocks.
 pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusal> {
-    let document = read_domain(xml)?;
-    let domain = document.root_element();
-    // They change with each instant, and mean nothing elsewhere.
-    let (mut plain, metadata) = (Edits::new(xml), child(domain, "metadata"));
-    let marks = metadata.iter().flat_map(|metadata| metadata.children());
-    marks.filter(|element| element.tag_name().namespace() == Some(MARKS)).for_each(|marks| plain.remove(marks));
-    let xml = plain.apply();
-    let variables = variables_file(domain).map(|file| within(root, &file));
-    let tpm = tpm_folder(domain).map(|folder| within(root, &folder));
+    let domain = Element::domain(xml)?;
+    let variables = variables_file(&domain).map(|file| within(root, &file));
+    let tpm = tpm_folder(&domain).map(|folder| within(root, &folder));
     let state = || -> Result<_, Refusal> {
         let variables = variables.as_deref().map(read_if_there).transpose()?.flatten();
-        Ok((variables, tpm.as_deref().map(read_folder).transpose()?.unwrap_or_default()))
+        let tpm = tpm.as_deref().map(read_folder).transpose()?.unwrap_or_default();
+        let used: u64 = tpm.values().chain(&variables).map(|bytes| bytes.len() as u64).sum();
+        let files = small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED + used));
+        Ok(Machine { xml: xml.to_owned(), variables, tpm, autostart, files, is_original: false })
     };
     let mut last = state()?;
     for _ in 0..READINGS {
         let next = state()?;
         if next == last {
-            let (variables, tpm) = next;
-            return Ok(Machine { xml, variables, tpm, autostart });
+            return Ok(next);
         }
         last = next;
     }
@@ -198,28 +157,47 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
         .remedy("no action is needed: it is tried again"))
 }
 
-/// The file of the UEFI variables of a description.
-pub(super) fn variables_file(domain: Node<'_, '_>) -> Option<PathBuf> {
-    let os = child(domain, "os")?;
-    let named = child(os, "nvram").map(|variables| {
-        let source = child(variables, "source").and_then(|source| source.attribute("file")).map(str::to_owned);
-        source.unwrap_or_else(|| content(variables).trim().to_owned())
+/// The boot files that fit into `room`; media come last. The other site names those that are missing.
+fn small_files(root: &Path, mut domain: Element, mut room: u64) -> BTreeMap<String, Vec<u8>> {
+    let is_raw = |drive: &Element| drive.of_child("driver", "type").is_none_or(|format| format == "raw");
+    domain.ensure("devices").children.retain(|device| !is_medium(device) || is_raw(device));
+    let mut found = BTreeMap::new();
+    files::each(&mut domain, |file, path| {
+        let path = within(root, Path::new(path));
+        let fits = || fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= room);
+        if file.kind != Kind::Large
+            && found.len() < FILES_MAX
+            && fits()
+            && let Ok(Some(bytes)) = read_if_there(&path)
+        {
+            room = room.saturating_sub(bytes.len() as u64);
+            found.insert(file.name.clone(), bytes);
+        }
+        true
     });
+    found
+}
+
+/// The file of the UEFI variables of a domain.
+pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
+    let os = domain.child("os")?;
+    let named = os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
     // libvirt 9.0 chooses the firmware at each start, and names the file only while the VM runs.
     let unnamed = || {
-        let name = child(domain, "name").filter(|_| os.attribute("firmware") == Some("efi"))?;
-        Some(format!("/var/lib/libvirt/qemu/nvram/{}_VARS.fd", content(name)))
+        let name = domain.child("name").filter(|_| os.is("firmware", &["efi"]))?;
+        Some(format!("/var/lib/libvirt/qemu/nvram/{}_VARS.fd", name.text))
     };
     named.filter(|path| path.starts_with('/')).or_else(unnamed).map(PathBuf::from)
 }
 
-/// Where libvirt keeps the state of the TPM that a description has.
-pub(super) fn tpm_folder(domain: Node<'_, '_>) -> Option<PathBuf> {
-    let backend =
-        child(domain, "devices").and_then(|devices| child(devices, "tpm")).and_then(|tpm| child(tpm, "backend"));
-    let backend = backend.filter(|backend| backend.attribute("type") == Some("emulator"))?;
-    let id: uuid::Uuid = child(domain, "uuid").map(content)?.trim().parse().ok()?;
-    let version = if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" };
+/// The folder with the state of a domain's TPM. State in a single file is a boot file.
+pub(super) fn tpm_folder(domain: &Element) -> Option<PathBuf> {
+    let backend = domain.all("devices/tpm/backend").into_iter().find(|backend| backend.is("type", &["emulator"]))?;
+    if let Some(source) = backend.child("source") {
+        return source.get("path").filter(|_| source.is("type", &["dir"])).map(PathBuf::from);
+    }
+    let id: uuid::Uuid = domain.child("uuid")?.text.trim().parse().ok()?;
+    let version = if backend.is("version", &["1.2"]) { "tpm1.2" } else { "tpm2" };
     Some(Path::new("/var/lib/libvirt/swtpm").join(id.to_string()).join(version))
 }
 
@@ -260,6 +238,8 @@ fn read_folder(folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, Refusal> {
 
 #[cfg(test)]
 mod tests {
+    use tar::{Builder, EntryType, Header};
+
     use super::*;
 
     fn sample() -> Machine {
@@ -268,6 +248,8 @@ mod tests {
             variables: Some(vec![0xff; 540_672]),
             tpm: BTreeMap::from([("tpm2-00.permall".to_owned(), vec![7; 6000])]),
             autostart: true,
+            files: BTreeMap::from([("dtb".to_owned(), vec![3; 900])]),
+            is_original: true,
         }
     }
 
@@ -318,7 +300,8 @@ mod tests {
     #[test]
     fn nothing_leads_out_of_the_folder_of_a_tpm() {
         let folder = tempfile::tempdir().unwrap();
-        for name in ["tpm/../../etc/passwd", "tpm//etc/passwd", "tpm/..", "tpm/", "tpm/.lock", "tpm/a/b"] {
+        for name in ["tpm/../../etc/passwd", "tpm//etc/passwd", "tpm/..", "tpm/", "tpm/.lock", "tpm/a/b", "files/../a"]
+        {
             let refusal = read(&planted(folder.path(), name, EntryType::Regular)).unwrap_err();
             assert!(refusal.code == "machine_damaged" && refusal.message.contains(name), "{refusal}");
         }
@@ -363,6 +346,28 @@ mod tests {
         }
         let none = gather(root.path(), &xml("<nvram>/never-run.fd</nvram>", ""), false).unwrap();
         assert!(none.variables.is_none() && none.tpm.is_empty() && !none.autostart);
+    }
+
+    #[test]
+    fn small_boot_files_and_a_tpm_folder_of_its_own_are_gathered_as_far_as_they_fit() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("state")).unwrap();
+        for (name, bytes) in [("state/permall", 9), ("ignition", 2), ("seed", 4 << 20), ("install", 4 << 20)] {
+            fs::write(root.path().join(name), vec![1; bytes]).unwrap();
+        }
+        let drive =
+            |target, file| format!("<disk device='cdrom'><source file='/{file}'/><target dev='{target}'/></disk>");
+        let xml = format!(
+            "<domain><sysinfo type='fwcfg'><entry name='opt/a' file='/ignition'/><entry name='opt/b' file='/gone'/>\
+             </sysinfo><devices>{}{}<tpm><backend type='emulator'><source type='dir' path='/state'/></backend></tpm>\
+             </devices></domain>",
+            drive("sda", "seed"),
+            drive("sdb", "install")
+        );
+        let machine = gather(root.path(), &xml, false).unwrap();
+        assert_eq!(machine.files.values().map(Vec::len).collect::<Vec<_>>(), [2, 4 << 20]);
+        assert_eq!(machine.tpm["permall"].len(), 9);
+        write(&root.path().join("machine"), &machine).unwrap();
     }
 
     #[test]

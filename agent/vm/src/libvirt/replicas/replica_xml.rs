@@ -8,8 +8,8 @@ use std::path::Path;
 
 use landfall_proto::model::AdapterKind;
 
-use super::failover_xml::path;
 use super::host::Host;
+use super::machine_disk::is_disk_of_guest;
 use super::role::Role;
 use crate::libvirt::edits::escaped;
 use crate::service::{Registration, VmRole};
@@ -29,11 +29,10 @@ pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> S
         host.kind(),
         escaped(name),
         vm.id,
-        role(registration).element(),
+        role(registration).element(vm.id),
         escaped(&host.architecture),
     );
-    let targets =
-        vm.disks.iter().map(|disk| disk.target.as_str()).filter(|target| *target != super::machine_disk::TARGET);
+    let targets = vm.disks.iter().map(|disk| disk.target.as_str()).filter(|target| is_disk_of_guest(target));
     let mut targets: Vec<&str> = targets.collect();
     if targets.is_empty() {
         targets.push(NO_DISK);
@@ -44,7 +43,7 @@ pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> S
             out,
             "<disk type='file' device='disk'><driver name='qemu' type='qcow2'/><source file='{}'/>\
              <target dev='{name}' bus='virtio'/></disk>",
-            path(&registration.folder.join(NEVER).join(Path::new(target)))
+            escaped(&registration.folder.join(NEVER).join(Path::new(target)).to_string_lossy())
         );
     }
     for adapter in &vm.adapters {

@@ -1,8 +1,10 @@
 //! What says in a domain's own description that it belongs to a replica.
 
+use landfall_proto::id::VmId;
 use roxmltree::Node;
 
-use crate::libvirt::edits::{child, escaped};
+use super::definition::tree::Element;
+use crate::libvirt::edits::{child, content};
 use crate::service::VmRole;
 
 /// The namespace of the element `role` in a domain's metadata. A domain without one is this node's own.
@@ -25,6 +27,11 @@ impl Role {
     /// The role in the description of a domain; `None` where it is this node's own.
     pub fn of(domain: Node<'_, '_>) -> Option<Self> {
         let role = child(domain, "metadata")?.children().find(|element| element.has_tag_name((ROLE, "role")))?;
+        // A clone has the metadata of its model. Version 0.1.0 named no UUID.
+        let own = child(domain, "uuid").map(content).unwrap_or_default();
+        if role.attribute("vm").is_some_and(|vm| !vm.eq_ignore_ascii_case(own.trim())) {
+            return None;
+        }
         let part = match role.attribute("part") {
             Some("test") => VmRole::Test,
             Some("failed-over") => VmRole::FailedOver,
@@ -35,17 +42,16 @@ impl Role {
         Some(Self { part, folder, autostart: role.attribute("autostart") == Some("yes") })
     }
 
-    /// The element, for `<metadata>`. None for this node's own VMs.
-    pub(super) fn element(&self) -> String {
+    /// The element for the `<metadata>` of the domain `vm`.
+    pub(super) fn element(&self, vm: VmId) -> Element {
         let part = match self.part {
-            VmRole::Primary => return String::new(),
-            VmRole::Replica => "replica",
+            VmRole::Primary | VmRole::Replica => "replica",
             VmRole::Test => "test",
             VmRole::FailedOver => "failed-over",
         };
-        let autostart = if self.autostart { " autostart='yes'" } else { "" };
-        let folder = escaped(&self.folder);
-        format!("<landfall:role xmlns:landfall='{ROLE}' part='{part}' folder='{folder}'{autostart}/>")
+        let role = Element::new("landfall:role").with("xmlns:landfall", ROLE).with("part", part);
+        let role = role.with("vm", &vm.to_string()).with("folder", &self.folder);
+        if self.autostart { role.with("autostart", "yes") } else { role }
     }
 }
 
@@ -58,8 +64,11 @@ mod tests {
     fn a_role_is_read_as_it_was_written() {
         for (part, autostart) in [(VmRole::Replica, false), (VmRole::Test, false), (VmRole::FailedOver, true)] {
             let role = Role { part, folder: "/r/it's <a> & \"b\"".to_owned(), autostart };
-            let xml = format!("<domain><metadata><x xmlns='y'/>{}</metadata></domain>", role.element());
-            assert_eq!(Role::of(read(&xml).unwrap().root_element()), Some(role));
+            let [vm, clone] = [7, 8].map(|number| VmId(uuid::Uuid::from_u128(number)));
+            let element = role.element(vm);
+            let xml = |id| format!("<domain><uuid>{id}</uuid><metadata><x xmlns='y'/>{element}</metadata></domain>");
+            assert_eq!(Role::of(read(&xml(clone)).unwrap().root_element()), None, "a clone is this node's own");
+            assert_eq!(Role::of(read(&xml(vm)).unwrap().root_element()), Some(role));
         }
         for own in ["<domain/>", "<domain><metadata><role part='test'/></metadata></domain>"] {
             assert_eq!(Role::of(read(own).unwrap().root_element()), None);

@@ -1,25 +1,33 @@
-//! The files of a failed-over VM, beside the images that the agent makes: its UEFI variables and the state of its TPM.
+//! The files of a failed-over VM, beside the images that the agent makes: its UEFI variables, its boot files and the
+//! state of its TPM.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::{ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::durable::{fault, folder_of, rename, replace, sync, sync_folder};
+use landfall_replica::image::durable::{fault, folder_of, remove, replace, sync_folder};
 use landfall_replica::image::{ImageFormat, qcow2};
+use rustix::fs::{Mode, OFlags};
 use uuid::Uuid;
 
-use super::failover_xml::Layer;
-use super::machine_disk::{self, gather, is_overlay, tpm_folder, within};
-use crate::libvirt::edits::read;
-use crate::service::RunImage;
+use super::archive::{Content, is_overlay};
+use super::boot_disk;
+use super::definition::Layer;
+use super::definition::tree::Element;
+use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, within};
+use super::origin::Origin;
+use crate::service::{Run, RunImage};
 
-/// The files of each disk, top first. The `machine` disk is none of the VM's.
+/// The most bytes of a disk that is taken for a cloud-init seed.
+const SEED_MAX: u64 = 64 << 20;
+
+/// The files of each disk, top first. The disks `machine` and `boot` are none of the guest's.
 pub(super) fn chains(images: &[RunImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
-    let disks = images.iter().filter(|image| image.target.as_str() != machine_disk::TARGET);
+    let disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     disks.map(|image| Ok((image.target.to_string(), layers(&image.path)?))).collect()
 }
 
@@ -52,21 +60,58 @@ pub(super) fn variables(images: &Path) -> PathBuf {
     images.join("machine.nvram")
 }
 
-/// Writes the variables, unless the VM has some: they are complete then, and may be newer.
-pub(super) fn place_variables(images: &Path, content: &[u8]) -> Result<(), Refusal> {
-    let file = variables(images);
-    if file.exists() { Ok(()) } else { replace(&file, content) }
+/// Writes a file of the VM, unless it is there: it is complete then, and may be newer.
+pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
+    if file.exists() { Ok(()) } else { replace(file, content) }
+}
+
+/// Writes the boot files of a point beside its images. Gives their paths by their names.
+pub(super) fn place_boot_files(
+    images: &Path,
+    machine: &Machine,
+    run: &Run,
+) -> Result<BTreeMap<String, PathBuf>, Refusal> {
+    // The last part of the name is ours: an image's format is known by it.
+    let place = |name: &str| images.join(format!("machine.{name}.file"));
+    let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
+    let large = disk.map(|disk| boot_disk::unpack(&disk.path, place)).transpose()?.unwrap_or_default();
+    machine.files.iter().try_for_each(|(name, content)| place_once(&place(name), content))?;
+    Ok(large.iter().chain(machine.files.keys()).map(|name| (name.clone(), place(name))).collect())
+}
+
+/// Whether the VM has a cloud-init seed of its own, as a CD or as a small disk.
+pub(super) fn has_own_seed(machine: &Machine, run: &Run) -> bool {
+    // Where ISO 9660, FAT16 and FAT32 have the label of a volume.
+    const LABELS: [usize; 3] = [32_808, 43, 71];
+    let is_seed = |bytes: &[u8]| {
+        let has =
+            |at: usize, label: &[u8]| bytes.get(at..at + label.len()).is_some_and(|it| it.eq_ignore_ascii_case(label));
+        LABELS.into_iter().any(|at| has(at, b"cidata") || has(at, b"config-2"))
+    };
+    let beginning = |image: &RunImage| {
+        let mut bytes = Vec::new();
+        Content::open(&image.path, SEED_MAX).ok()?.take(1 << 16).read_to_end(&mut bytes).ok().map(|_| bytes)
+    };
+    let mut disks = run.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).filter_map(beginning);
+    machine.files.values().any(|bytes| is_seed(bytes)) || disks.any(|bytes| is_seed(&bytes))
+}
+
+/// Whether QEMU can open `image` with `cache='none'`.
+pub(super) fn has_direct_io(image: &Path) -> bool {
+    rustix::fs::open(image, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty()).is_ok()
 }
 
 /// Puts the state of a TPM where libvirt looks for it; what another failover has left there goes.
 pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
-    let folder = tpm_folder(read(xml)?.root_element()).map(|folder| within(root, &folder));
+    let folder = tpm_folder(&Element::domain(xml)?).map(|folder| within(root, &folder));
     let Some(folder) = folder else { return Ok(()) };
-    let fresh = folder.with_extension("new");
-    for old in [&fresh, &folder] {
-        match fs::remove_dir_all(old) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(fault("remove", old, &error)),
-            _ => {}
+    // Only files go: at the VM's home the folder is its owner's choice, and may be a mount point.
+    match fs::read_dir(&folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        entries => {
+            let entries = entries.map_err(|error| fault("read", &folder, &error))?.flatten();
+            let is_state = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"tpm");
+            entries.filter(is_state).try_for_each(|entry| remove(&entry.path()))?;
         }
     }
     // Without state libvirt makes a new one, as for a VM that has never run.
@@ -74,23 +119,23 @@ pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>
         return Ok(());
     }
     super::hook::create_folder(folder_of(&folder))?;
-    fs::DirBuilder::new().mode(0o700).create(&fresh).map_err(|error| fault("create", &fresh, &error))?;
-    for (name, content) in files {
-        let path = fresh.join(name);
-        let mut file = File::create_new(&path).map_err(|error| fault("create", &path, &error))?;
-        file.write_all(content).map_err(|error| fault("write", &path, &error))?;
-        sync(&file, &path)?;
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+    made.map_err(|error| fault("create", &folder, &error))?;
+    // swtpm names all its files so.
+    for (name, content) in files.iter().filter(|(name, _)| name.starts_with("tpm")) {
+        replace(&folder.join(name), content)?;
     }
-    rename(&fresh, &folder)?;
     sync_folder(folder_of(&folder))
 }
 
 /// Keeps what the VM is at its end beside its images, as `machine.raw`, as long as those are there.
-pub(super) fn keep(root: &Path, xml: &str, images: &Path, autostart: bool) -> Result<(), Refusal> {
+pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autostart: bool) -> Result<(), Refusal> {
     if !images.is_dir() {
         return Ok(());
     }
-    machine_disk::write(&images.join("machine.raw"), &gather(root, xml, autostart)?)
+    let mut machine = gather(root, xml, autostart)?;
+    origin.restore(&mut machine)?;
+    machine_disk::write(&images.join("machine.raw"), &machine)
 }
 
 /// The first folder above `path` that `user` cannot pass through. Groups and access lists are not looked at.
@@ -133,8 +178,8 @@ mod tests {
     #[test]
     fn variables_that_a_vm_has_written_stay() {
         let images = tempfile::tempdir().unwrap();
-        place_variables(images.path(), b"first").unwrap();
-        place_variables(images.path(), b"again").unwrap();
+        place_once(&variables(images.path()), b"first").unwrap();
+        place_once(&variables(images.path()), b"again").unwrap();
         assert_eq!(fs::read(variables(images.path())).unwrap(), b"first");
     }
 }

@@ -16,6 +16,7 @@ use super::machine_disk::Machine;
 use super::test_node::TestNode;
 use super::*;
 use crate::libvirt::virsh::Trouble;
+use crate::service::Run;
 use crate::service::RunImage;
 
 const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
@@ -176,6 +177,7 @@ async fn a_replica_in_libvirt_is_tested_failed_over_and_comes_home() {
     a_lock_holds_whoever_asks(&site).await;
     a_vm_becomes_this_nodes_own_and_is_set_aside(&site).await;
     a_description_that_libvirt_does_not_take_can_be_corrected(&site).await;
+    libvirt_lets_no_free_text_become_an_option_of_qemu(&site).await;
 }
 
 async fn a_replica_is_seen_and_never_starts(site: &Site) {
@@ -274,7 +276,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     replicas.register(&site.registration(VM, "web & mail", None), &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains("part=\"replica\"") && replicas.notes().await.unwrap().is_empty());
     let kept = machine_disk::read(&folder.join("images/machine.raw")).unwrap();
-    assert!(kept.xml.contains("<title>changed</title>") && kept.autostart);
+    assert!(kept.xml.contains("<title>changed</title>") && kept.xml.contains("pc-q35-99.0") && kept.autostart);
     assert_eq!(site.stamps(), before, "the replica's own files were changed");
 }
 
@@ -390,4 +392,20 @@ async fn a_description_that_libvirt_does_not_take_can_be_corrected(site: &Site) 
     site.replicas.register(&registration, &TERMS).await.unwrap();
     assert!(site.node.xml(OTHER).await.contains("<memory unit='KiB'>66560</memory>") && !file.exists());
     site.replicas.unregister(id(OTHER)).await.unwrap();
+}
+
+/// The allow-list passes any text at these places, because libvirt escapes it.
+async fn libvirt_lets_no_free_text_become_an_option_of_qemu(site: &Site) {
+    let entry = |table: &str, name: &str| format!("<{table}><entry name='{name}'>a,path=/x</entry></{table}>");
+    let tables =
+        [("bios", "vendor"), ("system", "family"), ("baseBoard", "asset"), ("chassis", "sku"), ("oemStrings", "a")];
+    let tables: String = tables.into_iter().map(|(table, name)| entry(table, name)).collect();
+    let xml = format!(
+        "<domain type='qemu'><name>a,path=x</name><memory>65536</memory><sysinfo type='smbios'>{tables}</sysinfo><os>\
+         <type>hvm</type><smbios mode='sysinfo'/></os><devices><graphics type='vnc' passwd='a,path=/'/></devices></domain>"
+    );
+    let file = site.node.folder.path().join("texts.xml");
+    fs::write(&file, xml).unwrap();
+    let command = site.node.run(&["domxml-to-native", "qemu-argv", file.to_str().unwrap()]).await.unwrap();
+    assert!(command.matches("a,,path=/x").count() == 5 && !command.contains("a,path=/"), "{command}");
 }

@@ -1,12 +1,14 @@
-use std::collections::BTreeSet;
+use std::path::Path;
 
-use roxmltree::Document;
+use roxmltree::{Document, Node};
 
+use super::super::host::Firmware;
 use super::super::host::tests::host;
 use super::*;
+use crate::libvirt::edits::{child, content, read};
 
 /// As libvirt 11.3 writes it with `virsh dumpxml --inactive --security-info`.
-const PRIMARY: &str = include_str!("testdata/primary.xml");
+pub(super) const PRIMARY: &str = include_str!("testdata/primary.xml");
 const OLD_ID: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
 const NEW_ID: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e3";
 
@@ -24,18 +26,68 @@ fn wanted(part: VmRole) -> Wanted {
             chain("vda"),
             ("sda".to_owned(), vec![layer("run-1/images/sda.raw", ImageFormat::Raw)]),
         ]),
-        variables: Some("/r/vars".into()),
+        direct_io: true,
+        variables: "/r/vars".into(),
+        files: BTreeMap::new(),
+        addresses: BTreeMap::new(),
         seed: Some("/r/seed.img".into()),
         generation: Uuid::from_u128(7),
     }
 }
 
+/// A small VM with these elements and devices.
+pub(super) fn vm(more: &str, devices: &str) -> String {
+    format!(
+        "<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid><os><type arch='x86_64' machine='pc'>hvm</type></os>{more}\
+         <devices>{devices}</devices></domain>"
+    )
+}
+
+/// The arguments of one derivation.
+pub(super) struct Case {
+    pub machine: Machine,
+    pub terms: Terms,
+    pub wanted: Wanted,
+    pub host: Host,
+    /// Whether the host has a file.
+    pub has: fn(&str) -> bool,
+}
+
+impl Case {
+    /// A failover of `xml`, sent by a site that is not trusted. The point has no disk unless the VM names `vda`.
+    pub(super) fn of(xml: &str) -> Self {
+        let machine = Machine { xml: xml.to_owned(), is_original: true, ..Machine::default() };
+        let terms = Terms { primary: "p.contoso.com".parse().ok(), ..Terms::default() };
+        let mut wanted = wanted(VmRole::FailedOver);
+        wanted.disks.retain(|_, _| xml.is_empty() || xml.contains("'vda'"));
+        Self { machine, terms, wanted, host: host(), has: |path| path == "/dev/urandom" }
+    }
+
+    pub(super) fn derive(&self) -> Derived {
+        let size = |path: &str| (self.has)(path).then_some(1);
+        let derived = derive(&self.machine, &self.terms, &self.wanted, &self.host, &size).unwrap();
+        assert!(
+            derived
+                .notes
+                .iter()
+                .chain(&derived.missing)
+                .all(|note| !note.remedy.is_empty() && note.vm == self.wanted.id)
+        );
+        derived
+    }
+
+    pub(super) fn codes(notes: &[Note]) -> Vec<&str> {
+        notes.iter().map(|note| note.code.as_str()).collect()
+    }
+}
+
 /// The notes' codes and the obstacles' beside the text.
 fn rewritten(xml: &str, wanted: &Wanted, host: &Host) -> (String, Vec<String>, Vec<String>) {
-    let result = rewrite(xml, wanted, host).unwrap();
-    let notes = result.notes.iter().inspect(|note| assert!(!note.remedy.is_empty() && note.vm == wanted.id));
-    let notes = notes.map(|note| note.code.clone()).collect();
-    (result.xml, notes, result.obstacles.into_iter().map(|refusal| refusal.code).collect())
+    let case = Case::of(xml);
+    let wanted = Wanted { disks: case.wanted.disks.clone(), ..wanted.clone() };
+    let derived = Case { wanted, host: host.clone(), ..case }.derive();
+    let notes = derived.notes.into_iter().map(|note| note.code).collect();
+    (derived.xml, notes, derived.obstacles.into_iter().map(|refusal| refusal.code).collect())
 }
 
 fn elements<'a, 't>(document: &'a Document<'t>, name: &str) -> Vec<Node<'a, 't>> {
@@ -45,18 +97,21 @@ fn elements<'a, 't>(document: &'a Document<'t>, name: &str) -> Vec<Node<'a, 't>>
 #[test]
 fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
     let (xml, notes, obstacles) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), &host());
-    let codes = ["machine_type", "qemu_arguments", "disk_left_out", "medium_left_out", "device_left_out"];
-    let codes = codes.into_iter().chain(["adapter_unconnected", "adapter_unconnected", "device_left_out"]);
+    let codes = ["device_left_out", "device_left_out", "untrusted_definition", "machine_type", "medium_left_out"];
+    let codes = codes.into_iter().chain(["disk_left_out", "adapter_unconnected", "adapter_unconnected"]);
     assert_eq!(notes, codes.collect::<Vec<_>>());
     assert!(obstacles.is_empty(), "{obstacles:?}");
     let document = read(&xml).unwrap();
     let domain = document.root_element();
-    assert_eq!((name(domain).as_str(), Role::of(domain)), ("web", Some(wanted(VmRole::FailedOver).role)));
-    // People's own words, what other programs noted, and what nobody here knows.
+    assert_eq!(
+        (content(child(domain, "name").unwrap()).as_str(), Role::of(domain)),
+        ("web", Some(wanted(VmRole::FailedOver).role))
+    );
+    // People's own words, the guest's system, and how the VM is tuned.
     for kept in [
         "<title>Accounting &amp; mail</title>",
         "<description>keep &lt;this&gt;</description>",
-        "<libosinfo:os id=\"http://debian.org/debian/12\"/>",
+        "<libosinfo:os id='http://debian.org/debian/12'/>",
         "<serial>S1</serial>",
         "<shares>2048</shares>",
         "<backend model='random'>/dev/urandom</backend>",
@@ -107,7 +162,7 @@ fn a_test_is_a_vm_of_its_own_on_no_network() {
     let (xml, notes, _) = rewritten(PRIMARY, &wanted(VmRole::Test), &host());
     assert!(notes.contains(&"test_unconnected".to_owned()) && !notes.contains(&"adapter_unconnected".to_owned()));
     // libvirt refuses a UUID in the guest's tables that is not the domain's.
-    assert!(!xml.contains(OLD_ID) && xml.matches(NEW_ID).count() == 2, "{xml}");
+    assert!(!xml.contains(OLD_ID) && xml.matches(NEW_ID).count() == 3, "{xml}");
     assert!(!xml.contains("qemu:arg"), "they could connect it");
     let document = read(&xml).unwrap();
     let adapters = elements(&document, "interface");
@@ -178,9 +233,10 @@ fn a_vm_is_bound_to_nothing_that_only_its_host_has() {
         "<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid><memoryBacking><hugepages/><locked/></memoryBacking>\
          <vcpu cpuset='0-3,^2'>2</vcpu><cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/>\
          <emulatorpin cpuset='1,4'/></cputune><numatune><memory mode='strict' nodeset='0-2'/></numatune>\
-         <resource><partition>/theirs</partition></resource><devices/></domain>"
+         <resource><partition>/theirs</partition></resource><os><type arch='x86_64'>hvm</type></os><devices/></domain>"
     );
     let (result, notes, _) = rewritten(&xml, &wanted(VmRole::FailedOver), &host());
+    let result: String = result.lines().map(str::trim).collect();
     assert!(result.contains("<memoryBacking><locked/></memoryBacking>") && result.contains("<vcpu cpuset='0-3,^2'>"));
     assert!(result.contains("<cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/></cputune>"), "{result}");
     assert!(!result.contains("numatune") && !result.contains("theirs"));
@@ -234,91 +290,68 @@ fn a_display_that_is_not_here_becomes_one_that_is() {
     assert_eq!(both.matches("<graphics").count(), 1, "{both}");
 }
 
-/// Numbers that a seed decides.
-struct Numbers(u64);
+#[test]
+fn boot_files_are_the_copies_in_the_point_and_what_is_missing_is_named() {
+    let fwcfg = "<sysinfo type='fwcfg'><entry name='opt/com.coreos/config' file='/theirs/ignition'/></sysinfo>";
+    let devices = "<disk device='cdrom'><driver type='qcow2'/><source file='/theirs/seed'/><target dev='sdb'/></disk>\
+                   <interface type='network'><source network='default'/><filterref filter='clean-traffic'/></interface>\
+                   <tpm><backend type='emulator'><encryption secret='6dd3e4a5'/></backend></tpm>";
+    let boot = "<kernel>/theirs/kernel</kernel><initrd>/theirs/initrd</initrd><cmdline>ro</cmdline></os>";
+    let xml = vm(fwcfg, devices).replace("</os>", boot);
+    let mut case = Case::of(&xml);
+    let derived = case.derive();
+    let missing = ["file_missing", "file_missing", "file_missing", "filter_missing", "secret_missing"];
+    assert_eq!((Case::codes(&derived.missing), derived.obstacles), (missing.to_vec(), vec![]));
+    assert!(["theirs", "cmdline", "sysinfo", "filterref", "<tpm"].iter().all(|gone| !derived.xml.contains(gone)));
 
-impl Numbers {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % end
-    }
-
-    fn shuffled(&mut self, mut parts: Vec<String>) -> String {
-        let mut out = String::new();
-        while !parts.is_empty() {
-            let part = parts.swap_remove(self.below(parts.len()));
-            let between = ["", "\n  ", "<!-- </devices> <uuid>x</uuid> -->", " "][self.below(4)];
-            out = out + between + &part;
-        }
-        out
-    }
-}
-
-/// A domain in an order that libvirt never writes, with elements that nobody knows; and those, word for word.
-fn random_domain(numbers: &mut Numbers) -> (String, Vec<String>) {
-    let mut unknown = Vec::new();
-    let mut strange = |numbers: &mut Numbers, place: &str| {
-        let number = unknown.len();
-        let text = ["a &lt; b &amp; c", "<![CDATA[<disk> & </domain>]]>", "<x:y xmlns:x='urn:x' z=\"'>'\"/>", ""]
-            [numbers.below(4)];
-        unknown.push(format!("<new-{place}-{number} a='&quot;&#10;>'>{text}</new-{place}-{number}>"));
-        unknown.last().cloned().unwrap_or_default()
-    };
-    let names = ["web", "<![CDATA[a & b]]>", "a<!-- b -->c &amp; &#x2f;", "ü"];
-    let disk = |target: &str, more: String| {
-        format!("<disk type='block'><target bus='virtio' dev='{target}'/><source dev='/dev/x'/>{more}</disk>")
-    };
-    let disks = ["vda", "vdb", "sda"].map(|target| {
-        let more = strange(numbers, "disk");
-        // One that is left out takes what is in it along.
-        if target == "vdb" { disk(target, String::new()) } else { disk(target, more) }
+    files::each(&mut Element::domain(&xml).unwrap(), |file, _| {
+        case.wanted.files.insert(file.name.clone(), Path::new("/r/copy").join(&file.name)).is_none()
     });
-    let unknown_of_vdb = 1;
-    let adapter = format!(
-        "<interface type='bridge'>{}<source bridge='br0'/><mac address='52:54:00:00:00:01'/></interface>",
-        strange(numbers, "adapter")
-    );
-    let mut devices = disks.to_vec();
-    devices.extend([adapter, strange(numbers, "device"), "<emulator>/x</emulator>".to_owned()]);
-    let devices = numbers.shuffled(devices);
-    let name = names[numbers.below(names.len())];
-    let mut parts = vec![
-        format!("<devices>{devices}</devices>"),
-        format!("<name>{name}</name>"),
-        format!("<uuid>{OLD_ID}</uuid>"),
-        "<os><type machine='pc-q35-99' arch='x86_64'>hvm</type></os>".to_owned(),
-        strange(numbers, "domain"),
-    ];
-    if numbers.below(2) == 0 {
-        parts.push(format!("<metadata>{}</metadata>", strange(numbers, "metadata")));
-    }
-    let domain = numbers.shuffled(parts);
-    unknown.remove(unknown_of_vdb);
-    (format!("<?xml version='1.0'?>\n<domain id='3' type=\"kvm\">{domain}</domain>\n"), unknown)
+    case.host.filters.insert("clean-traffic".to_owned());
+    case.host.secrets.insert("6dd3e4a5".to_owned());
+    let derived = case.derive();
+    assert_eq!((derived.notes, derived.missing), (vec![], vec![]));
+    assert!(derived.xml.matches("/r/copy/").count() == 4 && !derived.xml.contains("theirs"), "{}", derived.xml);
+    let domain = Element::domain(&derived.xml).unwrap();
+    let drive = domain.all("devices/disk").into_iter().find(|disk| files::is_medium(disk)).unwrap();
+    assert_eq!(drive.of_child("driver", "type"), Some("raw"), "as qcow2 it could name a file of this host");
 }
 
 #[test]
-fn whatever_the_order_the_result_can_be_read_and_has_all_that_is_not_known() {
-    for seed in 0..2000 {
-        let (xml, unknown) = random_domain(&mut Numbers(seed));
-        let wanted = wanted(if seed % 2 == 0 { VmRole::Test } else { VmRole::FailedOver });
-        let (result, ..) = rewritten(&xml, &wanted, &host());
-        let document = read(&result).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal}\n{xml}\n{result}"));
-        for element in &unknown {
-            assert!(result.contains(element), "seed {seed}: {element}\n{xml}\n{result}");
-        }
-        let domain = document.root_element();
-        assert_eq!((name(domain).as_str(), Role::of(domain)), ("web", Some(wanted.role.clone())), "seed {seed}");
-        assert_eq!(domain.attribute("id"), None);
-        let files = elements(&document, "source").into_iter().filter_map(|source| source.attribute("file"));
-        let top: BTreeSet<&str> = files.filter(|file| file.contains("/images/")).collect();
-        assert_eq!(top.len(), 2, "seed {seed}: {result}");
-        // A VM that comes home was made in this way, too: nothing piles up, and nothing is told twice.
-        let (again, notes, _) = rewritten(&result, &wanted, &host());
-        let count = |xml: &str, word: &str| xml.matches(word).count();
-        assert!(read(&again).is_ok() && !notes.contains(&"disk_left_out".to_owned()), "seed {seed}: {notes:?}");
-        for word in ["<disk", "vdz", "<link", "urn:landfall:role", "<backingStore"] {
-            assert_eq!(count(&again, word), count(&result, word), "seed {seed}: {word}\n{again}");
-        }
+fn a_disk_of_the_point_is_never_missing_and_an_own_tap_is_not_unplugged_silently() {
+    let mut case = Case::of(&vm("", "<interface type='ethernet'><target dev='web0'/></interface>"));
+    case.wanted.disks = wanted(VmRole::FailedOver).disks;
+    let derived = case.derive();
+    assert_eq!(Case::codes(&derived.notes), ["disk_added", "disk_added", "adapter_unconnected"]);
+    assert!(derived.xml.contains("<target dev='sda' bus='sata'/>") && derived.xml.contains("images/vda.qcow2"));
+}
+
+#[test]
+fn variables_are_only_given_to_firmware_of_their_size() {
+    let (small, large) = (131_072, 540_672);
+    let mut host = host();
+    let (code, template) = ("/fw/code-4m".to_owned(), "/fw/variables-4m".to_owned());
+    host.firmware = vec![Firmware { code, template, variables: large as u64, secure: false }];
+    host.firmware_files = [("/fw/code".to_owned(), 1_966_080), ("/fw/code-4m".to_owned(), 3_653_632)].into();
+    for (version, os, named, bytes, loader, keeps) in [
+        (9, "", "/fw/code", small, Some("/fw/code"), true),
+        (9, "", "/fw/code-4m", large, Some("/fw/code-4m"), true),
+        (9, "firmware='efi'", "/fw/code-4m", large, None, true),
+        (9, "firmware='efi'", "/fw/code", small, Some("/fw/code"), true),
+        (9, "", "/fw/code", large, None, true),
+        (9, "", "/elsewhere", large, None, true),
+        (9, "", "/elsewhere", small, None, false),
+        (9, "firmware='efi'", "", small, None, false),
+        // It would ignore the variables if it chose the firmware itself.
+        (8, "firmware='efi'", "", large, Some("/fw/code-4m"), true),
+    ] {
+        let xml = vm("", "").replace("<os>", &format!("<os {os}><loader type='pflash'>{named}</loader>"));
+        let mut case = Case { host: Host { version: (version, 0), ..host.clone() }, has: |_| true, ..Case::of(&xml) };
+        case.machine.variables = Some(vec![0; bytes]);
+        let derived = case.derive();
+        let os = Element::domain(&derived.xml).unwrap().child("os").unwrap().clone();
+        let found = (os.child("loader").map(|loader| loader.text.as_str()), derived.keeps_variables);
+        assert_eq!((found, os.is("firmware", &["efi"])), ((loader, keeps), loader.is_none()), "{xml} with {bytes}");
+        assert_eq!(os.child("nvram").unwrap().text, "/r/vars");
     }
 }

@@ -1,0 +1,112 @@
+//! A tar as a disk of fixed size, which travels in the way of every disk: the form of `machine` and `boot`.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufReader, BufWriter, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::durable::{fault, sync, temporary};
+use landfall_replica::image::source::{Readable, Source};
+use landfall_replica::image::{Image, ImageFormat, qcow2};
+use tar::{Builder, Entry, EntryType, Header};
+
+/// A disk that is being written. The same files give the same bytes, so that nothing of them is sent again.
+pub(super) struct Packing {
+    path: PathBuf,
+    archive: Builder<BufWriter<File>>,
+}
+
+impl Packing {
+    pub(super) fn begin(path: &Path) -> Result<Self, Refusal> {
+        // It can have passwords and keys.
+        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary(path));
+        let file = file.map_err(|error| fault("write", path, &error))?;
+        Ok(Self { path: path.to_owned(), archive: Builder::new(BufWriter::new(file)) })
+    }
+
+    pub(super) fn add(&mut self, name: &str, bytes: u64, content: impl Read) -> Result<(), Refusal> {
+        let mut header = Header::new_ustar();
+        header.set_size(bytes);
+        header.set_mode(0o600);
+        header.set_entry_type(EntryType::Regular);
+        self.archive.append_data(&mut header, name, content).map_err(|error| fault("write", &self.path, &error))
+    }
+
+    /// Replaces the disk by this one, of `bytes`.
+    pub(super) fn finish(self, bytes: u64, durably: bool) -> Result<(), Refusal> {
+        let (path, fresh) = (&self.path, temporary(&self.path));
+        let failed = |error: io::Error| fault("write", path, &error);
+        let file = self.archive.into_inner().and_then(|file| Ok(file.into_inner()?)).map_err(failed)?;
+        let written = file.metadata().map_err(failed)?.len();
+        if written > bytes {
+            drop(fs::remove_file(&fresh));
+            let message = format!(
+                "the VM's description, UEFI variables and TPM state have {written} bytes, more than the {bytes} that travel"
+            );
+            return Err(Refusal::new(Class::Refused, "machine_too_large", message)
+                .field("vm")
+                .remedy("shorten its description: `virsh dumpxml VM | wc -c` shows how long it is"));
+        }
+        file.set_len(bytes).map_err(failed)?;
+        if durably {
+            sync(&file, &fresh)?;
+        }
+        fs::rename(&fresh, path).map_err(failed)
+    }
+}
+
+/// The bytes of a disk, out of an image or the chain of a recovery point.
+pub(super) struct Content {
+    source: Source,
+    at: u64,
+    bytes: u64,
+}
+
+impl Content {
+    /// Refused if the disk has more than `most` bytes.
+    pub(super) fn open(image: &Path, most: u64) -> Result<BufReader<Self>, Refusal> {
+        let (format, bytes) = match is_overlay(image) {
+            true => (ImageFormat::Qcow2, qcow2::inspect(image)?.bytes),
+            false => (ImageFormat::Raw, fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len()),
+        };
+        if bytes > most {
+            return Err(damaged(image, &format!("has {bytes} bytes, more than {most}")));
+        }
+        let target = super::machine_disk::TARGET.parse()?;
+        let source = Source::open(&Image { target, path: image.to_owned(), format, bytes })?;
+        Ok(BufReader::with_capacity(1 << 16, Self { source, at: 0, bytes }))
+    }
+}
+
+impl Read for Content {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = buffer.len().min(usize::try_from(self.bytes - self.at).unwrap_or(usize::MAX));
+        if length > 0 {
+            self.source.read_at(self.at, &mut buffer[..length]).map_err(|refusal| io::Error::other(refusal.message))?;
+        }
+        self.at += length as u64;
+        Ok(length)
+    }
+}
+
+/// Whether an image of a run is an overlay: by its name, since a guest can make a raw disk look like one.
+pub(super) fn is_overlay(image: &Path) -> bool {
+    image.extension().is_some_and(|extension| extension == "qcow2")
+}
+
+/// The name of an entry; refused if it is not a plain file.
+pub(super) fn name_of(image: &Path, entry: &Entry<'_, impl Read>) -> Result<String, Refusal> {
+    let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+    match entry.header().entry_type() {
+        EntryType::Regular => Ok(name),
+        _ => Err(damaged(image, &format!("has {}, which is not a plain file", quoted(&name)))),
+    }
+}
+
+pub(super) fn damaged(image: &Path, why: &str) -> Refusal {
+    Refusal::new(Class::Refused, "machine_damaged", format!("{} {why}", quoted(&image.to_string_lossy())))
+        .field("point")
+        .remedy("choose another recovery point: `landfall point list VM` shows them")
+}

@@ -1,0 +1,104 @@
+//! The kernel and initrd of a VM that its host boots directly, as one more disk: `boot`.
+//!
+//! They do not fit into the `machine` disk, whose size version 0.1.0 bounds. This one is a sparse tar of fixed size, since
+//! a disk that grows has all disks of its VM compared.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_replica::image::FileStamp;
+use landfall_replica::image::durable::{fault, remove, rename, sync, temporary};
+use tar::Archive;
+
+use super::archive::{Content, Packing, damaged, name_of};
+
+/// The disk's name among those of its VM.
+pub const TARGET: &str = "boot";
+/// Its size: the initrd of a distribution has 30 to 150 MiB.
+pub const BYTES: u64 = 256 << 20;
+/// The files that it can have.
+pub(super) const NAMES: [&str; 3] = ["kernel", "initrd", "shim"];
+/// More than the headers and padding of those.
+const OVERHEAD: u64 = 8192;
+
+/// Makes the disk of `files`, unless they are as they were; removes it if they are none, missing or too large. Whether
+/// it is there now. Blocks.
+pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>) -> Result<bool, Refusal> {
+    let record = path.with_extension("stamps");
+    let stamps: Option<Vec<_>> = files.iter().map(|(name, file)| Some((name, FileStamp::of(file).ok()??))).collect();
+    let fits =
+        |stamps: &Vec<(_, FileStamp)>| stamps.iter().map(|(_, stamp)| stamp.size).sum::<u64>() < BYTES - OVERHEAD;
+    let Some(stamps) = stamps.filter(|stamps| !stamps.is_empty() && fits(stamps)) else {
+        return remove(&record).and_then(|()| remove(path)).map(|()| false);
+    };
+    let text = format!("{stamps:?}");
+    if path.exists() && fs::read_to_string(&record).is_ok_and(|known| known == text) {
+        return Ok(true);
+    }
+    remove(&record)?;
+    let mut packing = Packing::begin(path)?;
+    for (name, FileStamp { size, .. }) in stamps {
+        let file = File::open(&files[name]).map_err(|error| fault("read", &files[name], &error))?;
+        // A file that shrinks meanwhile has another stamp next time.
+        packing.add(name, size, file.chain(io::repeat(0)).take(size))?;
+    }
+    // Synced, because it is not written again after a power cut.
+    packing.finish(BYTES, true)?;
+    fs::write(&record, text).map_err(|error| fault("write", &record, &error))?;
+    Ok(true)
+}
+
+/// Writes each file of the disk in `image` to the path that `place` gives for its name. Gives the names. Blocks.
+pub(super) fn unpack(image: &Path, place: impl Fn(&str) -> PathBuf) -> Result<Vec<String>, Refusal> {
+    let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
+    let (mut archive, mut names) = (Archive::new(Content::open(image, BYTES)?), Vec::new());
+    for entry in archive.entries().map_err(broken)? {
+        let mut entry = entry.map_err(broken)?;
+        let name = name_of(image, &entry)?;
+        if !NAMES.contains(&name.as_str()) || names.contains(&name) {
+            continue;
+        }
+        let (path, fresh) = (place(&name), temporary(&place(&name)));
+        let mut file = File::create(&fresh).map_err(|error| fault("create", &fresh, &error))?;
+        if io::copy(&mut entry, &mut file).map_err(|error| fault("write", &fresh, &error))? != entry.size() {
+            return Err(damaged(image, &format!("ends within {name}")));
+        }
+        sync(&file, &fresh)?;
+        rename(&fresh, &path)?;
+        names.push(name);
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn the_disk_follows_its_files_and_is_left_alone_while_they_stay() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let (disk, files) =
+            (at("boot.img"), BTreeMap::from(["kernel", "initrd"].map(|name| (name.to_owned(), at(name)))));
+        fs::write(at("kernel"), [1; 5000]).unwrap();
+        assert!(!update(&disk, &files).unwrap(), "half of them would not boot");
+        fs::write(at("initrd"), [2; 70_000]).unwrap();
+        assert!(update(&disk, &files).unwrap());
+        let first = fs::metadata(&disk).unwrap();
+        assert!(update(&disk, &files).unwrap());
+        assert_eq!((fs::metadata(&disk).unwrap().ino(), first.len()), (first.ino(), BYTES));
+        fs::write(at("kernel"), [3; 5001]).unwrap();
+        update(&disk, &files).unwrap();
+        assert_eq!(unpack(&disk, |name| at(&format!("copy-{name}"))).unwrap(), ["initrd", "kernel"]);
+        assert!(
+            fs::read(at("copy-kernel")).unwrap() == [3; 5001] && fs::read(at("copy-initrd")).unwrap() == [2; 70_000]
+        );
+        File::options().write(true).open(at("initrd")).unwrap().set_len(BYTES).unwrap();
+        assert!(!update(&disk, &files).unwrap() && !disk.exists());
+    }
+}

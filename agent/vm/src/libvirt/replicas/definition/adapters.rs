@@ -1,0 +1,138 @@
+//! The network adapters of a derived domain: on the network of the same name here, or on none.
+
+use landfall_proto::refusal::quoted;
+
+use super::Deriving;
+use super::tree::Element;
+
+/// The attributes of an adapter that say how it is attached to its host.
+pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
+/// And its elements that do.
+pub(super) const ATTACHMENT: [&str; 15] = [
+    "source",
+    "target",
+    "script",
+    "downscript",
+    "backend",
+    "portForward",
+    "virtualport",
+    "vlan",
+    "filterref",
+    "port",
+    "link",
+    "teaming",
+    "bandwidth",
+    "ip",
+    "route",
+];
+
+pub(super) fn mac_of(adapter: &Element) -> String {
+    adapter.of_child("mac", "address").unwrap_or_default().to_ascii_lowercase()
+}
+
+/// Puts an adapter on no bridge at all: with its cable unplugged alone, it would still have a port there.
+pub(super) fn unplug(adapter: &mut Element) {
+    if !adapter.is("type", &["bridge", "network", "ethernet", "direct"]) {
+        adapter.remove(&["driver"]);
+    }
+    adapter.unset(&ATTACHMENT_ATTRIBUTES);
+    adapter.set("type", "ethernet");
+    adapter.remove(&ATTACHMENT);
+    adapter.children.push(Element::new("link").with("state", "down"));
+}
+
+impl Deriving<'_> {
+    pub(super) fn adapter(&mut self, adapter: &mut Element) {
+        let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_of(adapter));
+        let is_own = self.own && self.own_adapters.contains(&mac);
+        self.check_filter(adapter, &mac);
+        if self.is_test() {
+            return unplug(adapter);
+        }
+        let key = match kind.as_str() {
+            "bridge" | "network" => kind.as_str(),
+            "direct" => "dev",
+            "ethernet" if !is_own && adapter.child("script").is_none() => {
+                // One that was not connected before is no news.
+                if adapter.of_child("link", "state") != Some("down") {
+                    self.note_unconnected(&mac, "it had a tap device that its host sets up", None);
+                }
+                return unplug(adapter);
+            }
+            // Only a trusted or own definition has other kinds.
+            _ => return,
+        };
+        let name = adapter.of_child("source", key).unwrap_or_default().to_owned();
+        let is_switch = adapter.of_child("virtualport", "type") == Some("openvswitch");
+        if is_own && self.network(&kind, &name, is_switch).is_some_and(|(found, _)| found == kind) {
+            return;
+        }
+        let here = self.host.name_of(&name);
+        // One that the operator has named is taken for a bridge of Open vSwitch if it is none of the kernel's.
+        let Some((kind_now, key)) = self.network(&kind, here, is_switch || self.host.renamed.contains_key(&name))
+        else {
+            self.note_unconnected(&mac, &format!("this node has no network {}", quoted(here)), Some(&name));
+            return unplug(adapter);
+        };
+        // With the same kind, how it is attached stays: a mode, or a group of ports.
+        if kind != kind_now {
+            adapter.remove(&["source"]);
+            adapter.set("type", kind_now);
+        }
+        let source = adapter.ensure("source");
+        source.unset(&["bridge", "network", "dev"]);
+        source.set(key, here);
+        // A bridge of Open vSwitch takes adapters in another way than the kernel's own.
+        let is_switch_now = kind_now == "bridge" && self.host.interfaces.contains(here);
+        if !(is_switch && is_switch_now) {
+            adapter.remove(&["virtualport"]);
+            adapter.children.extend(is_switch_now.then(|| Element::new("virtualport").with("type", "openvswitch")));
+        }
+    }
+
+    /// How an adapter of `kind` joins what is called `name` here: its kind, and the attribute for the name.
+    fn network(&self, kind: &str, name: &str, is_switch: bool) -> Option<(&'static str, &'static str)> {
+        let host = self.host;
+        match kind {
+            "direct" if host.interfaces.contains(name) => Some(("direct", "dev")),
+            "network" if host.networks.contains(name) => Some(("network", "network")),
+            _ if host.bridges.contains(name) || is_switch && host.interfaces.contains(name) => {
+                Some(("bridge", "bridge"))
+            }
+            _ => host.networks.contains(name).then_some(("network", "network")),
+        }
+    }
+
+    fn check_filter(&mut self, adapter: &mut Element, mac: &str) {
+        let Some(filter) = adapter.of_child("filterref", "filter").filter(|name| !self.host.filters.contains(*name))
+        else {
+            return;
+        };
+        let message =
+            format!("this node has no network filter {}, which guards adapter {}", quoted(filter), quoted(mac));
+        let remedy =
+            "copy it: `virsh nwfilter-dumpxml FILTER` at the VM's site, `virsh nwfilter-define FILE` on this node";
+        self.missing("filter_missing", message, remedy);
+        adapter.remove(&["filterref"]);
+    }
+
+    /// `network` is the name that the adapter's network has at the other site.
+    pub(super) fn note_unconnected(&mut self, mac: &str, why: &str, network: Option<&str>) {
+        if self.is_test() {
+            return;
+        }
+        // The adapter has an interface of its own on this host, which can be put on any bridge while the VM runs.
+        let mut remedy = format!(
+            "`virsh domiflist {vm}` names its interface: `ip link set INTERFACE master BRIDGE`, then `virsh domif-setlink \
+             {vm} INTERFACE up` connect it",
+            vm = self.wanted.id,
+        );
+        if let Some(network) = network {
+            let key = quoted(network);
+            remedy += &format!(
+                ". For later failovers put {key} = \"BRIDGE\" under [vm_service.networks] in this node's file"
+            );
+        }
+        self.note("adapter_unconnected", format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
+    }
+}

@@ -1,0 +1,119 @@
+//! The allow-list: copies what `allowed.txt` names into a new document, and names everything else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use super::adapters::unplug;
+use super::tree::Element;
+
+/// Stands for the text of an element among its attributes.
+const TEXT: &str = "#";
+
+/// What an element may have.
+#[derive(Clone, Debug, Default)]
+struct Rule {
+    repeats: bool,
+    /// What follows each name in the list, such as `~text` or `=a|b`.
+    values: BTreeMap<&'static str, &'static str>,
+}
+
+static RULES: LazyLock<BTreeMap<String, Rule>> = LazyLock::new(|| {
+    let lines = include_str!("allowed.txt").lines().filter(|line| !line.starts_with("//"));
+    lines.flat_map(rules_of).collect()
+});
+
+fn rules_of(line: &'static str) -> Vec<(String, Rule)> {
+    let mut words = line.split_whitespace();
+    let Some(pattern) = words.next() else { return Vec::new() };
+    let values: BTreeMap<_, _> = words.map(|word| word.split_at(word.find(['=', '~']).unwrap_or(word.len()))).collect();
+    let rule = Rule { repeats: values.contains_key("*"), values };
+    let paths = pattern.split('/').fold(vec![String::new()], |parents, names| {
+        parents.iter().flat_map(|parent| names.split('|').map(move |name| below(parent, name))).collect()
+    });
+    paths.into_iter().map(|path| (path, rule.clone())).collect()
+}
+
+fn below(parent: &str, name: &str) -> String {
+    if parent.is_empty() { name.to_owned() } else { format!("{parent}/{name}") }
+}
+
+/// Whether `text` can be neither a path nor an option, of QEMU or of a shell command.
+pub(super) fn is_word(text: &str) -> bool {
+    !text.starts_with('.') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.:+-".contains(&byte))
+}
+
+fn fits(kind: &str, value: &str) -> bool {
+    match kind {
+        "" => is_word(value),
+        "~set" => value.bytes().all(|byte| byte.is_ascii_digit() || b",-^".contains(&byte)),
+        "~name" => value.split('/').all(|part| !part.is_empty() && is_word(part)),
+        "~plain" => !value.replace(",,", "").contains(','),
+        "~text" | "~blank" => true,
+        _ => kind.strip_prefix('=').is_some_and(|values| values.split('|').any(|allowed| allowed == value)),
+    }
+}
+
+/// What is allowed of `domain`, and the paths of what is not.
+pub(super) fn filter(domain: &Element) -> (Element, BTreeSet<String>) {
+    let (mut copy, mut left_out) = (Element::new("domain"), BTreeSet::new());
+    copy.set("type", domain.get("type").filter(|kind| is_word(kind)).unwrap_or_default());
+    copy_children(domain, "", &mut copy, &mut left_out);
+    (copy, left_out)
+}
+
+/// Whether all children had values that fit.
+fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &mut BTreeSet<String>) -> bool {
+    let (mut seen, mut all_fit) = (BTreeSet::new(), true);
+    for child in &element.children {
+        let path = below(path, &child.name);
+        let Some(rule) = RULES.get(&path).filter(|rule| seen.insert(&child.name) || rule.repeats) else {
+            left_out.insert(path);
+            continue;
+        };
+        let mut copied = copy_element(child, &path, rule, left_out);
+        if copied.is_none() && path == "devices/interface" {
+            // The guest keeps its adapter, though on no network.
+            let mut unplugged = child.clone();
+            unplug(&mut unplugged);
+            copied = copy_element(&unplugged, &path, rule, left_out);
+        }
+        all_fit &= copied.is_some();
+        copy.children.extend(copied);
+    }
+    all_fit
+}
+
+/// `None` if a value does not fit: without it, the element could mean something else.
+fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTreeSet<String>) -> Option<Element> {
+    let mut copy = Element::new(&element.name);
+    let text = Some((TEXT, &element.text)).filter(|(_, text)| !text.is_empty());
+    for (name, value) in element.attributes.iter().map(|(name, value)| (name.as_str(), value)).chain(text) {
+        let shown = || if name == TEXT { path.to_owned() } else { format!("{path}/@{name}") };
+        let Some(kind) = rule.values.get(name) else {
+            left_out.insert(shown());
+            continue;
+        };
+        if !fits(kind, value) {
+            left_out.insert(format!("{}={value}", shown()));
+            return None;
+        }
+        let value = if *kind == "~blank" && !value.is_empty() {
+            left_out.insert(shown());
+            ""
+        } else {
+            value
+        };
+        if name == TEXT { value.clone_into(&mut copy.text) } else { copy.set(name, value) }
+    }
+    // libvirt refuses most devices without their backend or target. The VM cannot do without these three.
+    let device = path.strip_prefix("devices/").and_then(|rest| rest.split('/').next());
+    let needs_all = device.is_some_and(|device| !["disk", "interface", "controller"].contains(&device));
+    (copy_children(element, path, &mut copy, left_out) || !needs_all).then_some(copy)
+}
+
+/// Each path of the list with its attributes and their kinds.
+#[cfg(test)]
+pub(super) fn entries() -> impl Iterator<Item = (&'static str, Vec<(&'static str, &'static str)>)> {
+    let values = |rule: &'static Rule| rule.values.iter().map(|(name, kind)| (*name, *kind)).filter(|one| one.0 != "*");
+    RULES.iter().map(move |(path, rule)| (path.as_str(), values(rule).collect()))
+}

@@ -1,0 +1,185 @@
+//! The devices of a derived domain on this host: its disks, TPM, displays and video adapters.
+
+use std::collections::BTreeSet;
+
+use landfall_proto::refusal::quoted;
+
+use super::files::is_medium;
+use super::merge::identity;
+use super::portable::PLACE;
+use super::tree::Element;
+use super::{Deriving, Layer, SEED};
+
+impl Deriving<'_> {
+    pub(super) fn devices(&mut self, domain: &mut Element) {
+        let devices = domain.ensure("devices");
+        self.add_undescribed_disks(devices);
+        let (mut targets, mut is_first_video) = (BTreeSet::new(), true);
+        let mut has_vnc = devices.all("graphics").iter().any(|display| display.is("type", &["vnc"]));
+        let has_spice = self.host.displays.is_empty() || self.host.displays.contains("spice");
+        devices.children.retain_mut(|device| match device.name.as_str() {
+            "disk" => targets.insert(identity(device)) && self.disk(device),
+            "interface" => {
+                self.adapter(device);
+                true
+            }
+            "tpm" => self.tpm(device),
+            "graphics" => self.display(device, &mut has_vnc),
+            "video" => self.video(device, std::mem::take(&mut is_first_video)),
+            "channel" | "redirdev" | "smartcard" => has_spice || !device.is("type", &["spicevmc", "spiceport"]),
+            "audio" if !has_spice && device.is("type", &["spice"]) => {
+                device.set("type", "none");
+                true
+            }
+            _ => true,
+        });
+        if self.is_test() && devices.child("interface").is_some() {
+            let message = "the adapters of a test are not connected to any network".to_owned();
+            self.note("test_unconnected", message, "no action is needed: the VM itself may run at the same time");
+        }
+        if let Some(seed) = &self.wanted.seed {
+            // From the end, so that no disk that the guest knows gets another name.
+            let free = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
+            let mut disk = plain_disk(free.as_deref().unwrap_or("vdzz"));
+            disk.children.extend([
+                Element::new("driver").with("name", "qemu").with("type", "raw"),
+                Element::new("source").with("file", &seed.to_string_lossy()),
+                Element::new("readonly"),
+                Element::new("serial").with_text(SEED),
+            ]);
+            devices.children.push(disk);
+        }
+        free_taken_addresses(devices);
+    }
+
+    /// A point of 0.1.0 has a disk that its description lacks if that was attached to the running VM only.
+    fn add_undescribed_disks(&mut self, devices: &mut Element) {
+        let described: BTreeSet<String> = devices.all("disk").into_iter().map(identity).collect();
+        for target in self.wanted.disks.keys().filter(|target| !described.contains(*target)) {
+            devices.children.push(plain_disk(target));
+            let message = format!("the VM's description lacks disk {}: it is attached as a plain disk", quoted(target));
+            self.note("disk_added", message, "attach disks with `virsh attach-disk --persistent`");
+        }
+    }
+
+    fn disk(&mut self, disk: &mut Element) -> bool {
+        let target = identity(disk);
+        if let Some(layers @ [top, ..]) = self.wanted.disks.get(&target).map(Vec::as_slice) {
+            disk.remove(&PLACE);
+            disk.set("type", "file");
+            disk.set("device", "disk");
+            let driver = set_format(disk, top.format.word());
+            if !self.wanted.direct_io && driver.is("cache", &["none", "directsync"]) {
+                driver.unset(&["cache", "io"]);
+            }
+            disk.children.extend(source(layers));
+            return true;
+        }
+        if is_medium(disk) {
+            let is_copy = |path| self.wanted.files.values().any(|copy| copy.as_os_str() == path);
+            if disk.of_child("source", "file").is_some_and(is_copy) || disk.of_child("driver", "type").is_none() {
+                set_format(disk, "raw");
+            }
+            return true;
+        }
+        let is_own = self.own && disk.child("source").is_some() && self.absent_path(disk).is_none();
+        let (code, what) = match is_own {
+            true => ("disk_stayed", "the VM gets the image that it had here"),
+            false => ("disk_left_out", "the VM starts without it"),
+        };
+        // The VM of a test is none that has points.
+        let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
+        let remedy = format!("choose another point if it matters: `landfall point list {vm}` shows them");
+        self.note(code, format!("disk {} is not in the recovery point: {what}", quoted(&target)), &remedy);
+        is_own
+    }
+
+    fn tpm(&mut self, tpm: &Element) -> bool {
+        let Some(backend) = tpm.child("backend").filter(|backend| backend.is("type", &["emulator"])) else {
+            return true;
+        };
+        if let Some(secret) = backend.of_child("encryption", "secret").filter(|id| !self.host.secrets.contains(*id)) {
+            let message = format!("this node lacks the secret {}, without which the VM has no TPM", quoted(secret));
+            let remedy = "copy it: `virsh secret-dumpxml UUID` at the VM's site, `virsh secret-define FILE` and `virsh \
+                          secret-set-value UUID --interactive` on this node";
+            self.missing("secret_missing", message, remedy);
+            return false;
+        }
+        if !self.host.tpm {
+            let remedy = "install swtpm: `apt install swtpm swtpm-tools` on Debian and Ubuntu, `dnf install swtpm \
+                          swtpm-tools` on RHEL";
+            self.obstacle("no_tpm", "the VM has a TPM, and this node cannot emulate one", remedy);
+        }
+        true
+    }
+
+    fn display(&mut self, display: &mut Element, has_vnc: &mut bool) -> bool {
+        let kind = display.get("type").unwrap_or_default();
+        if self.host.displays.is_empty() || self.host.displays.contains(kind) {
+            return true;
+        }
+        let message = format!("this node has no displays of the kind {}: the VM has VNC", quoted(kind));
+        self.note("display", message, &format!("`virsh vncdisplay {}` shows where", self.wanted.id));
+        *display = Element::new("graphics").with("type", "vnc").with("autoport", "yes");
+        !std::mem::replace(has_vnc, true) && self.host.displays.contains("vnc")
+    }
+
+    fn video(&mut self, video: &mut Element, is_first: bool) -> bool {
+        let Some(model) = video.child_mut("model") else { return true };
+        let kind = model.get("type").unwrap_or_default();
+        if self.host.video.contains(kind) || self.host.video.is_empty() {
+            return true;
+        }
+        let message = format!("this node has no video adapters of the kind {}: the VM has a plain one", quoted(kind));
+        self.note("video", message, "no action is needed: guests have a driver for it");
+        *model = Element::new("model").with("type", "vga");
+        // Only the first one can be of a kind that every host has.
+        is_first
+    }
+}
+
+/// A disk on the bus that libvirt takes for its name.
+fn plain_disk(target: &str) -> Element {
+    let bus = [("sd", "sata"), ("hd", "ide")].into_iter().find(|(prefix, _)| target.starts_with(prefix));
+    let target = Element::new("target").with("dev", target).with("bus", bus.map_or("virtio", |(_, bus)| bus));
+    Element::new("disk").with("type", "file").with("device", "disk").with_child(target)
+}
+
+/// Gives the disk's driver.
+fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
+    let driver = disk.ensure("driver");
+    driver.set("name", "qemu");
+    driver.set("type", format);
+    driver
+}
+
+/// The files of a disk. Those below the first belong to the replica: without the label libvirt would give them to its own
+/// user for good, and the replica would find them changed.
+fn source(layers: &[Layer]) -> [Element; 2] {
+    let file = |layer: &Layer| Element::new("source").with("file", &layer.path.to_string_lossy());
+    let label = Element::new("seclabel").with("model", "dac").with("relabel", "no");
+    let below = layers[1..].iter().rev().fold(Element::new("backingStore"), |below, layer| {
+        Element::new("backingStore")
+            .with("type", "file")
+            .with_child(Element::new("format").with("type", layer.format.word()))
+            .with_child(file(layer).with_child(label.clone()))
+            .with_child(below)
+    });
+    [file(&layers[0]), below]
+}
+
+/// A device that was added elsewhere can have the address or boot order of one that only this definition has. The later
+/// one loses it, and libvirt chooses another.
+pub(super) fn free_taken_addresses(devices: &mut Element) {
+    const PARTS: [&str; 9] = ["type", "order", "domain", "bus", "slot", "function", "controller", "target", "unit"];
+    let mut taken = BTreeSet::new();
+    for device in &mut devices.children {
+        let bus = device.of_child("target", "bus").map(str::to_owned);
+        device.children.retain(|part| {
+            let is_drive = part.is("type", &["drive"]);
+            let is_place = part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
+            !is_place
+                || taken.insert((bus.clone().filter(|_| is_drive), PARTS.map(|name| part.get(name).map(str::to_owned))))
+        });
+    }
+}

@@ -1,0 +1,169 @@
+//! The files of its host that a definition names: boot files, which travel in its points, and all others.
+
+use landfall_proto::refusal::quoted;
+
+use super::Deriving;
+use super::adapters::{mac_of, unplug};
+use super::allowed::is_word;
+use super::portable::terminal;
+use super::tree::Element;
+
+/// What a boot file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) enum Kind {
+    /// A kernel or an initrd: it travels in the `boot` disk.
+    Large,
+    /// Any other file that the VM needs to boot: it travels in the `machine` disk.
+    Small,
+    /// A CD or floppy: it travels there if it fits, and the VM can start without it.
+    Medium,
+    /// The state of a TPM: the point has the newest.
+    State,
+}
+
+/// The place of a boot file in a definition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) struct BootFile {
+    /// Its name in a recovery point: the same at each site, whatever its path is there.
+    pub name: String,
+    /// What it is, for people.
+    pub label: String,
+    /// What kind it is.
+    pub kind: Kind,
+}
+
+impl BootFile {
+    fn new(kind: Kind, what: &str, which: Option<&str>) -> Self {
+        let Some(which) = which else { return Self { name: what.to_owned(), label: what.to_owned(), kind } };
+        let hash = blake3::hash(which.as_bytes()).to_hex();
+        Self { name: format!("{what}-{}", &hash[..16]), label: format!("{what} {}", quoted(which)), kind }
+    }
+}
+
+/// Whether a disk is a drive for CDs or floppies.
+pub(in crate::libvirt) fn is_medium(disk: &Element) -> bool {
+    disk.is("device", &["cdrom", "floppy"])
+}
+
+/// Calls `visit` with each boot file of `domain` and its path. If it answers false, the domain no longer names the file.
+pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&BootFile, &mut String) -> bool) {
+    for os in domain.all_mut("os") {
+        os.children.retain_mut(|part| match part.name.as_str() {
+            "kernel" | "initrd" | "shim" => visit(&BootFile::new(Kind::Large, &part.name, None), &mut part.text),
+            "dtb" => visit(&BootFile::new(Kind::Small, "dtb", None), &mut part.text),
+            _ => true,
+        });
+    }
+    for tables in domain.all_mut("os/acpi") {
+        let mut number = 0;
+        tables.children.retain_mut(|table| {
+            number += 1;
+            visit(&BootFile::new(Kind::Small, "acpi", Some(&number.to_string())), &mut table.text)
+        });
+    }
+    for entries in domain.all_mut("sysinfo") {
+        entries.children.retain_mut(|entry| {
+            let file = BootFile::new(Kind::Small, "fwcfg", entry.get("name"));
+            entry.get_mut("file").is_none_or(|path| visit(&file, path))
+        });
+    }
+    let mut visit_source = |parent: &mut Element, file: BootFile, attribute: &str| {
+        if parent
+            .child_mut("source")
+            .and_then(|source| source.get_mut(attribute))
+            .is_some_and(|path| !visit(&file, path))
+        {
+            parent.remove(&["source", "backingStore"]);
+        }
+    };
+    for backend in domain.all_mut("devices/tpm/backend") {
+        if backend.of_child("source", "type") == Some("file") {
+            visit_source(backend, BootFile::new(Kind::State, "tpm-state", None), "path");
+        }
+    }
+    for drive in domain.all_mut("devices/disk").into_iter().filter(|disk| is_medium(disk)) {
+        visit_source(drive, BootFile::new(Kind::Medium, "medium", drive.of_child("target", "dev")), "file");
+    }
+}
+
+impl Deriving<'_> {
+    /// Gives each boot file its path here: the definition's own if that is there, else the copy out of the point.
+    pub(super) fn boot_files(&mut self, domain: &mut Element) {
+        each(domain, |file, path| {
+            if file.kind != Kind::State && !path.is_empty() && (self.size)(path).is_some() {
+                return true;
+            }
+            let Some(copy) = self.wanted.files.get(&file.name) else {
+                self.name_missing(file);
+                return false;
+            };
+            *path = copy.to_string_lossy().into_owned();
+            true
+        });
+        let os = domain.ensure("os");
+        if os.child("kernel").is_none() {
+            // QEMU takes these only with a kernel.
+            os.remove(&["initrd", "cmdline", "shim", "dtb"]);
+        }
+        domain.children.retain(|element| element.name != "sysinfo" || !element.children.is_empty());
+        domain.ensure("os").children.retain(|part| part.name != "acpi" || !part.children.is_empty());
+    }
+
+    fn name_missing(&mut self, file: &BootFile) {
+        if file.kind == Kind::Medium {
+            let target = file.label.split('\'').nth(1).filter(|target| is_word(target) && !target.starts_with('-'));
+            let (vm, target) = (self.wanted.id, target.unwrap_or("DRIVE"));
+            let remedy = format!("`virsh change-media {vm} {target} FILE --insert` inserts one");
+            return self.note(
+                "medium_left_out",
+                format!("the {} stays behind: its drive is empty", file.label),
+                &remedy,
+            );
+        }
+        let remedy = "`landfall vm show VM` at the VM's site names the files that travel; upgrade Landfall there if it is \
+                      older than 0.2.0";
+        self.missing("file_missing", format!("the VM's {} is not in the recovery point", file.label), remedy);
+    }
+
+    /// Leaves out the devices of a trusted or own definition whose files this host does not have.
+    pub(super) fn check_paths(&mut self, domain: &mut Element) {
+        for parent in domain.children.iter_mut().filter(|parent| ["devices", "blkiotune"].contains(&&*parent.name)) {
+            parent.children.retain_mut(|device| {
+                let is_checked = !["disk", "tpm"].contains(&device.name.as_str());
+                let Some(path) = is_checked.then(|| self.absent_path(device)).flatten() else { return true };
+                let message =
+                    format!("this node has no {}, which the VM's {} names", quoted(&path), quoted(&device.name));
+                self.missing("file_missing", message, "create it on this node, or take it out of the VM's definition");
+                match device.name.as_str() {
+                    "interface" => {
+                        self.note_unconnected(&mac_of(device), "a file that it names is missing", None);
+                        unplug(device);
+                        device.remove(&["rom"]);
+                    }
+                    "serial" | "console" | "parallel" => terminal(device),
+                    _ => return false,
+                }
+                true
+            });
+        }
+    }
+
+    /// The first path within `element` that this host lacks. Of a log or socket only the folder must be there.
+    pub(super) fn absent_path(&self, element: &Element) -> Option<String> {
+        const PATHS: [&str; 10] =
+            ["path", "file", "dir", "dev", "socket", "evdev", "logFile", "tap", "vhost", "rendernode"];
+        let attributes = element.attributes.iter().filter(|(name, _)| PATHS.contains(&name.as_str()));
+        let text = ["emulator", "backend", "path", "database"].contains(&&*element.name).then_some(("", &element.text));
+        let mut paths = attributes.map(|(name, path)| (name.as_str(), path)).chain(text);
+        let own = paths.find_map(|(name, path)| {
+            let is_made = matches!((&*element.name, name), ("log", _) | ("source", "path") | (_, "socket" | "logFile"));
+            let folder = path.rsplit_once('/').filter(|_| is_made && !path.starts_with("/dev/"));
+            let needed = folder.map_or(path.as_str(), |(folder, _)| folder);
+            (needed.starts_with('/') && (self.size)(needed).is_none()).then(|| needed.to_owned())
+        });
+        // A target is a name within the guest.
+        own.or_else(|| {
+            element.children.iter().filter(|part| part.name != "target").find_map(|part| self.absent_path(part))
+        })
+    }
+}

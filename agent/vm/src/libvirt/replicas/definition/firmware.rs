@@ -1,0 +1,104 @@
+//! Which firmware of this host a VM gets. Its UEFI variables fit only firmware with a flash of the same size: with other
+//! firmware QEMU starts, and the guest never does.
+
+use landfall_proto::refusal::quoted;
+
+use super::Deriving;
+use super::tree::Element;
+
+/// An older libvirt ignores `<nvram>` if it chooses the firmware itself.
+const CHOOSES_WITH_VARIABLES: (u32, u32) = (9, 0);
+
+impl Deriving<'_> {
+    pub(super) fn firmware(&mut self, domain: &mut Element) {
+        let os = domain.ensure("os");
+        let own = os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
+        let is_own = own.is_some();
+        let named = own.or_else(|| self.loader.clone());
+        let size = |path: &String| match is_own || self.trusted {
+            true => (self.size)(path),
+            false => self.host.firmware_files.get(path).copied(),
+        };
+        let found = named.as_ref().and_then(|path| Some((path.clone(), size(path)?)));
+        if os.is("firmware", &["efi"]) || os.of_child("loader", "type") == Some("pflash") {
+            return self.uefi(os, found, is_own);
+        }
+        match (named, found) {
+            (_, Some((path, _))) => os.ensure("loader").text = path,
+            (Some(path), None) => {
+                os.remove(&["loader"]);
+                let message = format!("the VM gets QEMU's own BIOS instead of {}", quoted(&path));
+                self.note("bios_left_out", message, "no action is needed unless the guest depends on that BIOS");
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// `found` is the file that the VM names, with its size, if this host has it.
+    fn uefi(&mut self, os: &mut Element, found: Option<(String, u64)>, is_own: bool) {
+        let (host, is_chosen) = (self.host, os.is("firmware", &["efi"]));
+        let bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
+        // The size of a qcow2 file says nothing.
+        let flash = bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
+        let described_fits = flash
+            .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|one| one.variables == bytes));
+        // Code and variables together fill the flash.
+        let fills = |code: u64| flash.is_some_and(|bytes| (code + bytes).is_power_of_two());
+        let same = found.filter(|(_, code)| is_own || fills(*code) && !(is_chosen && described_fits));
+        self.result.keeps_variables = same.is_some() || described_fits;
+        if same.is_none() && !host.uefi {
+            let remedy = "install it: `apt install ovmf` on Debian and Ubuntu, `dnf install edk2-ovmf` on RHEL";
+            self.obstacle("no_uefi", "the VM starts by UEFI, and this node has no such firmware for VMs", remedy);
+        }
+        if !self.result.keeps_variables {
+            let message = "this node's UEFI firmware has another size than the VM's: the VM starts with new UEFI \
+                           variables, without its boot entries and its own keys";
+            let remedy = "copy the file in <loader> of `virsh dumpxml VM` from the other site into this node's folder of \
+                          UEFI firmware, at the same path; or choose the guest's boot loader at its console";
+            self.note("uefi_variables_left_out", message.to_owned(), remedy);
+        }
+        match same {
+            Some(_) if is_own => {}
+            Some((path, _)) => name_loader(os, &path),
+            None => self.choose(os, flash.filter(|_| described_fits)),
+        }
+        if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.own) {
+            let variables = os.ensure("nvram");
+            variables.unset(&["type"]);
+            (variables.text, variables.children) = (self.wanted.variables.to_string_lossy().into_owned(), Vec::new());
+        }
+    }
+
+    /// Lets the firmware be chosen by what it can do: its files have other paths on another distribution.
+    fn choose(&self, os: &mut Element, bytes: Option<u64>) {
+        let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
+        let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);
+        let word = if secure { "yes" } else { "no" };
+        if !os.is("firmware", &["efi"]) {
+            os.set("firmware", "efi");
+            os.ensure("firmware").children =
+                vec![Element::new("feature").with("enabled", word).with("name", "secure-boot")];
+        }
+        if !self.own || os.child("loader").is_some_and(|loader| !loader.text.is_empty()) {
+            os.remove(&["loader"]);
+            os.all_mut("nvram").into_iter().for_each(|variables| variables.unset(&["template", "templateFormat"]));
+        }
+        let described = self.host.firmware.iter().filter(|one| bytes.is_none_or(|bytes| one.variables == bytes));
+        let mut described = described.filter(|_| self.host.version < CHOOSES_WITH_VARIABLES);
+        if let Some(firmware) = described.find(|one| one.secure == secure) {
+            name_loader(os, &firmware.code);
+            os.ensure("loader").set("secure", word);
+            os.ensure("nvram").set("template", &firmware.template);
+        }
+    }
+}
+
+fn name_loader(os: &mut Element, path: &str) {
+    os.unset(&["firmware"]);
+    os.remove(&["firmware"]);
+    let loader = os.ensure("loader");
+    // A file of this host that the guest could write would be every VM's firmware.
+    loader.set("readonly", "yes");
+    loader.set("type", "pflash");
+    path.clone_into(&mut loader.text);
+}

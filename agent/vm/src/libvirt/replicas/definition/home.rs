@@ -1,0 +1,111 @@
+//! A VM at its home: the definition that it had there, with the changes that its owner has made elsewhere.
+//!
+//! Both the retired definition and that of the point are made portable and pass the allow-list. Only what differs
+//! between these two is applied, so nothing in the point becomes a path, device or program of this host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::adapters::{ATTACHMENT, ATTACHMENT_ATTRIBUTES, mac_of, unplug};
+use super::merge::{differences, identity, merge};
+use super::portable::{pci_address, remove_ours};
+use super::tree::Element;
+use super::{Derived, Deriving, allowed, listed};
+
+impl Deriving<'_> {
+    pub(super) fn at_home(&mut self, mut retired: Element, point: Element) -> Element {
+        remove_ours(&mut retired);
+        let (before, known, known_left_out) = self.filtered(retired.clone());
+        let (after, found, left_out) = self.filtered(point);
+        let mut domain = if self.machine.is_original {
+            self.result.notes.extend(found.notes.into_iter().filter(|note| !known.notes.contains(note)));
+            let added: Vec<&String> = left_out.difference(&known_left_out).collect();
+            if !added.is_empty() {
+                let message = format!("what was added at the other site is left out: {}", listed(added));
+                self.note("change_left_out", message, &format!("add it again: `virsh edit {}`", self.wanted.id));
+            }
+            merge(&before, &after, &retired)
+        } else {
+            self.retired_wins(&retired, &before, &after)
+        };
+        self.restore_attachments(&mut domain, &retired);
+        domain
+    }
+
+    /// What is allowed of the portable form of `domain`, with the notes on that and what is not allowed.
+    fn filtered(&self, mut domain: Element) -> (Element, Derived, BTreeSet<String>) {
+        let (own_adapters, result) = Default::default();
+        let mut work = Deriving { own: true, own_adapters, loader: None, result, ..*self };
+        work.make_portable(&mut domain);
+        let (domain, left_out) = allowed::filter(&domain);
+        (domain, work.result, left_out)
+    }
+
+    /// In a description that a site has adapted, nobody can tell the owner's changes. Only its new disks are taken.
+    fn retired_wins(&mut self, retired: &Element, before: &Element, after: &Element) -> Element {
+        let differing = differences(before, after);
+        if !differing.is_empty() {
+            let message = format!(
+                "the other site has adapted the VM's description, so the VM gets the definition that it had here. They \
+                 differ in {}",
+                listed(&differing)
+            );
+            let remedy = format!("repeat here what was changed there on purpose: `virsh edit {}`", self.wanted.id);
+            self.note("definition_differs", message, &remedy);
+        }
+        let had: BTreeSet<String> = retired.all("devices/disk").into_iter().map(identity).collect();
+        let is_new =
+            |disk: &&Element| !had.contains(&identity(disk)) && self.wanted.disks.contains_key(&identity(disk));
+        let mut domain = retired.clone();
+        domain.ensure("devices").children.extend(after.all("devices/disk").into_iter().filter(is_new).cloned());
+        domain
+    }
+
+    /// Adapters are connected as they were here, and the point changes nothing in a disk that has a file of this host.
+    fn restore_attachments(&mut self, domain: &mut Element, retired: &Element) {
+        let adapters: BTreeMap<_, _> =
+            retired.all("devices/interface").into_iter().map(|own| (mac_of(own), own)).collect();
+        for adapter in domain.all_mut("devices/interface") {
+            let mac = mac_of(adapter);
+            let Some(own) = adapters.get(&mac).filter(|_| self.own_adapters.insert(mac)) else { continue };
+            let (attributes, parts) = attachment(own);
+            if attachment(adapter) != (attributes.clone(), parts.clone()) {
+                adapter.unset(&ATTACHMENT_ATTRIBUTES);
+                adapter.remove(&ATTACHMENT);
+                adapter.attributes.extend(attributes);
+                adapter.children.extend(parts);
+            }
+        }
+        let disks: BTreeMap<_, _> = retired.all("devices/disk").into_iter().map(|own| (identity(own), own)).collect();
+        for disk in domain.all_mut("devices/disk") {
+            let target = identity(disk);
+            let is_same =
+                |own: &&&Element| own.child("source").is_some() && own.child("source") == disk.child("source");
+            if let Some(own) = disks.get(&target).filter(is_same).filter(|_| !self.wanted.disks.contains_key(&target)) {
+                *disk = (*own).clone();
+            }
+        }
+    }
+
+    /// Leaves out the PCI and USB devices that another node had, or that this one no longer has.
+    pub(super) fn own_devices(&mut self, domain: &mut Element, left_from_here: bool) {
+        domain.ensure("devices").children.retain_mut(|device| {
+            let is_adapter = device.name == "interface" && device.is("type", &["hostdev"]);
+            let is_there = |address| (self.size)(&format!("/sys/bus/pci/devices/{address}")).is_some();
+            if device.name != "hostdev" && !is_adapter || left_from_here && pci_address(device).is_none_or(is_there) {
+                return true;
+            }
+            self.stays_behind(device, "a device of the host that it had");
+            if is_adapter {
+                unplug(device);
+            }
+            is_adapter
+        });
+    }
+}
+
+/// The attributes and elements that say how an adapter is attached to its host.
+fn attachment(adapter: &Element) -> (Vec<(String, String)>, Vec<Element>) {
+    let attributes = adapter.attributes.iter().filter(|(name, _)| ATTACHMENT_ATTRIBUTES.contains(&name.as_str()));
+    let parts = adapter.children.iter().filter(|part| ATTACHMENT.contains(&part.name.as_str()));
+    (attributes.cloned().collect(), parts.cloned().collect())
+}

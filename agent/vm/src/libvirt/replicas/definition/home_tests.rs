@@ -1,0 +1,134 @@
+//! A VM's definition travels as its owner wrote it, and the VM is at home what it was.
+
+use super::super::origin::Origin;
+use super::tests::{Case, PRIMARY, vm};
+use super::*;
+
+/// The definition that travels on from the other site, after `edit` has changed the domain there.
+fn from_away(original: &str, edit: impl FnOnce(String) -> String) -> Machine {
+    let (folder, case) = (tempfile::tempdir().unwrap(), Case::of(original));
+    let (derived, origin) = (case.derive(), Origin::of(folder.path(), case.wanted.id));
+    origin.begin(derived.original).unwrap();
+    origin.complete(derived.xml.clone()).unwrap();
+    let mut machine = Machine { xml: edit(derived.xml), ..Machine::default() };
+    origin.restore(&mut machine).unwrap();
+    machine
+}
+
+/// The home of a VM that had the definition `retired`, with all that this names.
+fn home(retired: &str, machine: Machine) -> Case {
+    let mut case = Case { machine, has: |_| true, ..Case::of("") };
+    (case.terms.retired, case.terms.left_from_here, case.wanted.seed) = (Some(retired.to_owned()), true, None);
+    case.wanted.name = Element::domain(retired).unwrap().ensure("name").text.clone();
+    case.host.guests.get_mut("x86_64").unwrap().machines.insert("pc-q35-10.0".to_owned());
+    case.host.bridges.extend(["br0", "br-lab"].map(str::to_owned));
+    case.host.networks.insert("backup".to_owned());
+    case
+}
+
+/// The parts of `xml` that differ from [`PRIMARY`].
+fn differing(xml: &str) -> Vec<String> {
+    let [mut original, mut now] = [PRIMARY, xml].map(|xml| Element::domain(xml).unwrap());
+    remove_ours(&mut original);
+    remove_ours(&mut now);
+    merge::differences(&original, &now).into_iter().collect()
+}
+
+fn add_device(xml: &str, device: &str) -> String {
+    xml.replace("</devices>", &format!("{device}</devices>"))
+}
+
+#[test]
+fn what_a_site_adapts_never_travels_on() {
+    let machine = from_away(PRIMARY, |xml| xml);
+    assert!(machine.is_original && !machine.xml.contains("urn:landfall"));
+    assert_eq!(differing(&machine.xml), [""; 0]);
+}
+
+#[test]
+fn at_home_only_the_files_of_the_replicated_disks_and_the_generation_differ() {
+    let derived = home(PRIMARY, from_away(PRIMARY, |xml| xml)).derive();
+    assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "genid"]);
+    assert!(derived.xml.contains("cache='none' io='native'") && !derived.xml.contains("/srv/web/vda.qcow2"));
+    // The excluded disk has its only copy here.
+    assert_eq!((Case::codes(&derived.notes), derived.missing), (vec!["disk_stayed"], vec![]));
+}
+
+#[test]
+fn the_owners_changes_come_home_as_far_as_the_list_allows_them() {
+    let machine = from_away(PRIMARY, |xml| {
+        let xml = xml.replace(">524288</memory>", ">1048576</memory>").replace("<iothreads>1</iothreads>", "");
+        // The slot is free there: at home the device of the host has it.
+        let address = "<address type='pci' domain='0x0000' bus='0x0a' slot='0x00' function='0x0'/>";
+        let disk =
+            format!("<disk type='file'><source file='/away/vdc'/><target dev='vdc' bus='virtio'/>{address}</disk>");
+        let channel = "<channel type='file'><source path='/away/log'/><target type='virtio' name='log'/></channel>";
+        // The operator there has connected an adapter to a bridge of that site.
+        add_device(&xml, &(disk + channel)).replace("bridge='br-dr'", "bridge='away'")
+    });
+    let mut case = home(PRIMARY, machine);
+    case.wanted.disks.insert("vdc".to_owned(), case.wanted.disks["vda"].clone());
+    let derived = case.derive();
+    assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "disk vdc", "genid", "iothreads", "memory"]);
+    assert!(!derived.xml.contains("away") && derived.xml.matches("bus='0x0a'").count() == 1, "{}", derived.xml);
+    assert_eq!(Case::codes(&derived.notes), ["change_left_out", "disk_stayed"]);
+}
+
+#[test]
+fn the_point_cannot_make_a_file_of_home_writable_or_take_a_filter_away() {
+    let own = vm(
+        "",
+        "<disk type='file' device='cdrom'><source file='/shared.iso'/><target dev='sdb'/><readonly/></disk>\
+         <interface type='bridge'><mac address='52:54:00:aa:bb:01'/><source bridge='br0'/><filterref filter='f'/></interface>",
+    );
+    let xml = own.replace("cdrom", "floppy").replace("<readonly/>", "").replace("<filterref filter='f'/>", "");
+    let mut case = home(&own, Machine { xml, is_original: true, ..Machine::default() });
+    case.host.filters.insert("f".to_owned());
+    let xml = case.derive().xml;
+    assert!(["cdrom", "<readonly/>", "<filterref"].iter().all(|part| xml.contains(part)), "{xml}");
+}
+
+#[test]
+fn against_a_description_that_the_first_release_has_adapted_the_retired_one_wins() {
+    let adapted = Case::of(PRIMARY).derive().xml.replace(">524288</memory>", ">1048576</memory>");
+    let mut machine = Machine { xml: adapted, ..Machine::default() };
+    Origin::of(tempfile::tempdir().unwrap().path(), Case::of("").wanted.id).restore(&mut machine).unwrap();
+    assert!(!machine.is_original);
+    let derived = home(PRIMARY, machine).derive();
+    assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "genid"]);
+    let note = derived.notes.iter().find(|note| note.code == "definition_differs").unwrap();
+    assert!(note.message.contains("'interface 52:54:00:aa:bb:02'") && note.message.contains(" more"), "{note:?}");
+}
+
+#[test]
+fn another_node_of_home_and_a_test_there_get_no_device_of_the_old_host() {
+    let mut case = home(PRIMARY, from_away(PRIMARY, |xml| xml));
+    case.terms.left_from_here = false;
+    case.has = |path| !path.starts_with("/srv/");
+    let derived = case.derive();
+    assert!(!derived.xml.contains("<hostdev") && !derived.xml.contains("/srv/") && derived.xml.contains("port='5907'"));
+    assert_eq!(Case::codes(&derived.missing), ["file_missing"], "its shared folder");
+    case.has = |_| true;
+    case.wanted.role.part = VmRole::Test;
+    let xml = case.derive().xml;
+    assert!(["<hostdev", "/srv/", "5907", "br0", "/var/log"].iter().all(|own| !xml.contains(own)), "{xml}");
+}
+
+#[test]
+fn a_description_has_the_disks_that_run_whatever_the_next_start_would_have() {
+    let disk = |target: &str, bus: &str, slot: u8| {
+        format!(
+            "<disk type='file' device='disk'><source file='/{target}' index='1'/><target dev='{target}' bus='{bus}'/>\
+             <alias name='a'/><address type='pci' slot='{slot}'/></disk>"
+        )
+    };
+    let balloon = "<memballoon><address type='pci' slot='5'/></memballoon>";
+    let mut stored = Element::domain(&vm("", &(disk("sda", "sata", 4) + balloon))).unwrap();
+    let running =
+        vm("", &(disk("vda", "virtio", 4) + &disk("vdb", "virtio", 5) + "<controller type='scsi' index='0'/>"));
+    running::match_running(&mut stored, &Element::domain(&running).unwrap());
+    let disks = stored.all("devices/disk");
+    let found: Vec<_> = disks.iter().map(|disk| (merge::identity(disk), disk.of_child("address", "slot"))).collect();
+    assert_eq!(found, [("vda".to_owned(), Some("4")), ("vdb".to_owned(), None)]);
+    assert!(stored.all("devices/controller").len() == 1 && stored.all("devices/disk/alias").is_empty());
+}

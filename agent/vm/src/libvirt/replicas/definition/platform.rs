@@ -1,0 +1,109 @@
+//! The identity of a derived domain, its machine type, and its processors and memory on this host.
+
+use landfall_proto::refusal::quoted;
+
+use super::Deriving;
+use super::tree::Element;
+use crate::libvirt::replicas::addresses;
+
+impl Deriving<'_> {
+    pub(super) fn platform(&mut self, domain: &mut Element) {
+        self.identity(domain);
+        self.machine_type(domain);
+        self.placement(domain);
+        if self.trusted && domain.children.iter().any(|element| element.name.ends_with(":commandline")) {
+            let message = "the VM has arguments for QEMU itself, which may name something of the other host";
+            let remedy = format!("compare them with this node: `virsh dumpxml {}` shows them", self.wanted.id);
+            self.note("qemu_arguments", message.to_owned(), &remedy);
+        }
+    }
+
+    fn identity(&self, domain: &mut Element) {
+        let (wanted, id) = (self.wanted, self.wanted.id.to_string());
+        domain.remove(&["name", "uuid"]);
+        domain
+            .children
+            .splice(0..0, [Element::new("name").with_text(&wanted.name), Element::new("uuid").with_text(&id)]);
+        let metadata = domain.ensure("metadata");
+        metadata.children.push(wanted.role.element(wanted.id));
+        metadata.children.extend(addresses::element(&wanted.addresses));
+        for generation in domain.all_mut("genid") {
+            generation.text = wanted.generation.to_string();
+        }
+        // libvirt refuses a domain that tells its guest another UUID than its own.
+        for entry in domain.all_mut("sysinfo/system/entry").into_iter().filter(|entry| entry.is("name", &["uuid"])) {
+            entry.text.clone_from(&id);
+        }
+    }
+
+    fn machine_type(&mut self, domain: &mut Element) {
+        let (host, kind) = (self.host, domain.get("type").unwrap_or_default().to_owned());
+        let machine = domain.ensure("os").ensure("type");
+        "hvm".clone_into(&mut machine.text);
+        let architecture = machine.get("arch").unwrap_or(&host.architecture);
+        let Some(guest) = host.guests.get(architecture) else {
+            let message = format!("the VM has processors of the architecture {}", quoted(architecture));
+            let remedy = "install its QEMU on this node: `apt install qemu-system` on Debian and Ubuntu";
+            return self.obstacle("no_emulator", &message, remedy);
+        };
+        if !guest.kinds.contains(&kind) {
+            let remedy = match kind.as_str() {
+                "kvm" => {
+                    "turn virtualization on in this machine's firmware, then restart libvirt: `virt-host-validate qemu` \
+                     shows what is missing"
+                }
+                _ => "choose another node: this one's `virsh capabilities` shows what it can run",
+            };
+            let message = format!("the VM needs {}, which this node does not have", quoted(&kind));
+            self.obstacle("no_hypervisor", &message, remedy);
+        }
+        if let Some(old) = machine.get("machine").filter(|old| !guest.machines.contains(*old)).map(str::to_owned) {
+            let family = guest.machine_for(&old);
+            match family {
+                Some(family) => machine.set("machine", family),
+                None => machine.unset(&["machine"]),
+            }
+            let now = family.unwrap_or("the usual one");
+            let message = format!("the machine type {} is not known on this node: it is {now} here", quoted(&old));
+            let remedy = "install the QEMU version of the other site on this node if the guest must not notice";
+            self.note("machine_type", message, remedy);
+        }
+        if let Some(processor) = domain.child_mut("cpu").filter(|cpu| !self.own && cpu.is("mode", &["custom"])) {
+            // Else the VM does not start where a feature is missing.
+            processor.set("check", "none");
+            processor.all_mut("model").into_iter().for_each(|model| model.set("fallback", "allow"));
+        }
+    }
+
+    /// Processors and memory nodes that only the other host has.
+    fn placement(&mut self, domain: &mut Element) {
+        let (processors, nodes, before) = (self.host.last_processor, self.host.last_node, domain.clone());
+        for vcpu in domain.all_mut("vcpu").into_iter().filter(|vcpu| is_beyond(vcpu, "cpuset", processors)) {
+            vcpu.unset(&["cpuset"]);
+        }
+        for tuning in domain.all_mut("cputune") {
+            tuning.children.retain(|pin| !is_beyond(pin, "cpuset", processors));
+        }
+        let has_foreign_node = |tuning: &Element| tuning.children.iter().any(|part| is_beyond(part, "nodeset", nodes));
+        domain.children.retain(|element| element.name != "numatune" || !has_foreign_node(element));
+        let is_changed = *domain != before;
+        let backing = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some());
+        if let Some(backing) = backing.filter(|_| !self.host.huge_pages) {
+            backing.remove(&["hugepages"]);
+            let message =
+                "the VM's memory was made of huge pages, which this node has not set aside: it has usual ones";
+            self.note("huge_pages", message.to_owned(), "`virsh allocpages 2048 COUNT` sets some aside on this node");
+        }
+        if is_changed {
+            let message = "the VM was bound to processors or memory that this node does not have: it may use all here";
+            let remedy = format!("bind it anew if it must be: `virsh vcpupin {}` shows how it is", self.wanted.id);
+            self.note("placement", message.to_owned(), &remedy);
+        }
+    }
+}
+
+/// Whether `attribute` is a set such as `0-3,^2,8` with a number above `last`.
+fn is_beyond(element: &Element, attribute: &str, last: u32) -> bool {
+    let numbers = element.get(attribute).unwrap_or_default().split([',', '-', '^']).map(str::trim);
+    numbers.filter(|number| !number.is_empty()).any(|number| number.parse::<u32>().map_or(true, |number| number > last))
+}

@@ -1,0 +1,164 @@
+//! Takes out of a definition what belongs to the host that the VM comes from, however much its site is trusted.
+
+use landfall_proto::refusal::quoted;
+
+use super::adapters::{mac_of, unplug};
+use super::files::{self, Kind, is_medium};
+use super::tree::Element;
+use super::{Deriving, SEED};
+use crate::libvirt::replicas::role::OURS;
+
+/// Devices that are something of the other host, and what they are.
+const STAY_BEHIND: [(&str, &str); 5] = [
+    ("hostdev", "a device of its host"),
+    ("filesystem", "a folder of its host"),
+    ("shmem", "memory that it shared with others"),
+    ("redirdev", "a USB device of whoever watched it"),
+    ("lease", "a lease of its host's lock manager"),
+];
+
+/// What says where the data of a disk are.
+pub(super) const PLACE: [&str; 5] = ["source", "backingStore", "mirror", "auth", "encryption"];
+
+/// Removes what Landfall has put into a domain.
+pub(in crate::libvirt::replicas) fn remove_ours(domain: &mut Element) {
+    let is_ours = |element: &Element| {
+        element.attributes.iter().any(|(name, value)| name.starts_with("xmlns") && value.starts_with(OURS))
+    };
+    for metadata in domain.all_mut("metadata") {
+        metadata.children.retain(|element| !is_ours(element));
+    }
+    domain.children.retain(|element| element.name != "metadata" || !element.children.is_empty());
+    for devices in domain.all_mut("devices") {
+        devices.children.retain(|device| device.child("serial").is_none_or(|serial| serial.text != SEED));
+    }
+}
+
+impl Deriving<'_> {
+    pub(super) fn make_portable(&mut self, domain: &mut Element) {
+        remove_ours(domain);
+        domain.unset(&["id"]);
+        domain.remove(&["seclabel", "resource"]);
+        for loader in domain.all_mut("os/loader") {
+            let named = std::mem::take(&mut loader.text);
+            self.loader = Some(named.trim().to_owned()).filter(|named| !named.is_empty());
+        }
+        for variables in domain.all_mut("os/nvram") {
+            variables.attributes.retain(|(name, _)| name == "format");
+            (variables.text, variables.children) = Default::default();
+        }
+        for devices in domain.all_mut("devices") {
+            devices.children.retain_mut(|device| self.comes_along(device));
+        }
+        let (carried, own) = (&self.wanted.files, self.own);
+        files::each(domain, |file, path| {
+            if own || file.kind == Kind::State || carried.contains_key(&file.name) {
+                path.clear();
+            }
+            true
+        });
+    }
+
+    /// Makes a device portable; false if it stays behind.
+    fn comes_along(&mut self, device: &mut Element) -> bool {
+        match device.name.as_str() {
+            "emulator" => return false,
+            // A part of each q35 machine, which libvirt adds without being asked. libvirt 9.0 does not know the word.
+            "watchdog" => return !(device.is("model", &["itco"]) && device.is("action", &["reset"])),
+            "redirdev" if device.is("type", &["spicevmc"]) => {}
+            "disk" => disk(device),
+            "interface" => self.portable_adapter(device),
+            "tpm" => return self.portable_tpm(device),
+            "serial" | "parallel" | "console" => terminal(device),
+            // libvirt gives it a socket of its own.
+            "channel" if device.is("type", &["unix"]) => device.remove(&["source", "log"]),
+            "graphics" if device.is("type", &["vnc", "spice", "rdp"]) => {
+                device.unset(&["port", "tlsPort", "websocket", "listen", "socket"]);
+                device.set("autoport", "yes");
+                device.remove(&["listen"]);
+            }
+            "audio" => {
+                let kind = if device.is("type", &["spice"]) { "spice" } else { "none" };
+                *device = Element::new("audio").with("id", device.get("id").unwrap_or("1")).with("type", kind);
+            }
+            name => {
+                let Some((_, what)) = STAY_BEHIND.iter().find(|(kind, _)| *kind == name) else { return true };
+                self.stays_behind(device, what);
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(super) fn stays_behind(&mut self, device: &Element, what: &str) {
+        let which = pci_address(device).map(|address| format!("PCI {address}"));
+        let which = which.or_else(|| device.of_child("target", "dir").map(quoted));
+        let which = which.map(|which| format!(" ({which})")).unwrap_or_default();
+        let message = format!("{what}{which} stays behind: a failed-over VM starts without it");
+        let remedy = format!("attach one of this node: `virsh attach-device {} FILE`", self.wanted.id);
+        self.note("device_left_out", message, &remedy);
+    }
+
+    fn portable_adapter(&mut self, adapter: &mut Element) {
+        if adapter.is("type", &["user"]) || adapter.is("type", &["ethernet"]) && adapter.child("script").is_some() {
+            return;
+        }
+        adapter.remove(&["target", "backend", "portForward"]);
+        if !adapter.is("type", &["bridge", "network", "direct", "ethernet"]) {
+            let why = format!("its kind {} is a matter of its host", quoted(adapter.get("type").unwrap_or_default()));
+            self.note_unconnected(&mac_of(adapter), &why, None);
+            unplug(adapter);
+        }
+    }
+
+    fn portable_tpm(&mut self, tpm: &mut Element) -> bool {
+        let remedy = "have the recovery keys of its disks at hand, if they are encrypted";
+        let Some(backend) = tpm.child_mut("backend").filter(|backend| backend.is("type", &["emulator"])) else {
+            self.note("tpm_left_out", "the VM's TPM is a device of its host and stays behind".to_owned(), remedy);
+            return false;
+        };
+        if backend.of_child("source", "type") == Some("dir") {
+            backend.remove(&["source"]);
+            if self.machine.tpm.is_empty() {
+                let message = "the state of the VM's TPM is not in the recovery point".to_owned();
+                self.missing("tpm_state_missing", message, "upgrade Landfall at the VM's site, and start the VM there");
+            }
+        }
+        backend.unset(&["debug"]);
+        // It names a file from which only a new TPM is made.
+        backend.all_mut("profile").into_iter().for_each(|profile| profile.unset(&["source"]));
+        true
+    }
+}
+
+fn disk(disk: &mut Element) {
+    let has_medium = is_medium(disk) && disk.child("source").is_some();
+    disk.remove(&PLACE);
+    disk.remove(&["transient", "shareable"]);
+    disk.unset(&["rawio", "sgio"]);
+    disk.set("type", "file");
+    if !is_medium(disk) {
+        disk.set("device", "disk");
+    }
+    if has_medium {
+        disk.children.push(Element::new("source").with("file", ""));
+    }
+    // Ways of reading that this file system may not have.
+    disk.all_mut("driver").into_iter().for_each(|driver| driver.unset(&["type", "io", "cache"]));
+}
+
+/// A serial port, parallel port or console becomes a pseudoterminal.
+pub(super) fn terminal(device: &mut Element) {
+    device.remove(&["log", "source", "protocol"]);
+    device.unset(&["tty"]);
+    if !device.is("type", &["vc", "null"]) {
+        device.set("type", "pty");
+    }
+}
+
+/// The address of the host's PCI device that `device` passes on, as the kernel writes it.
+pub(super) fn pci_address(device: &Element) -> Option<String> {
+    let address = device.child("source")?.child("address")?;
+    let part = |name| u32::from_str_radix(address.get(name)?.trim_start_matches("0x"), 16).ok();
+    Some(format!("{:04x}:{:02x}:{:02x}.{}", part("domain")?, part("bus")?, part("slot")?, part("function")?))
+}

@@ -1,0 +1,215 @@
+//! A definition as elements that can be compared, merged and changed. What is printed is always a new document.
+
+use std::fmt;
+
+use landfall_proto::{Class, Refusal};
+use roxmltree::Node;
+
+use crate::libvirt::edits::{content, escaped, read};
+
+/// The deepest nesting: libvirt's parser takes 256 levels, and each file of a disk is one.
+const DEPTH_MAX: usize = 256;
+
+/// An element. Names have their prefix, and each element declares the namespaces that its parent does not have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Element {
+    /// Its name.
+    pub name: String,
+    /// Its attributes.
+    pub attributes: Vec<(String, String)>,
+    /// Its text; empty if that is only white space.
+    pub text: String,
+    /// The elements within it.
+    pub children: Vec<Element>,
+}
+
+impl Element {
+    /// The domain that `xml` describes.
+    pub fn domain(xml: &str) -> Result<Self, Refusal> {
+        let document = read(xml)?;
+        let domain = Self::of(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
+        domain.filter(|root| root.get("xmlns").is_none()).ok_or_else(|| {
+            let message = format!("the VM's description has a namespace, or more than {DEPTH_MAX} levels");
+            Refusal::new(Class::Failed, "domain_unreadable", message)
+                .remedy("see what `virsh dumpxml VM` prints at the VM's own site")
+        })
+    }
+
+    /// `inherited` is the prefix and namespace of the parent, `default` the namespace of names without a prefix.
+    fn of<'a>(node: Node<'a, '_>, inherited: (&str, &str), default: &'a str, depth: usize) -> Option<Self> {
+        let source = node.document().input_text();
+        let name = source[node.range().start + 1..].split([' ', '\t', '\r', '\n', '/', '>']).next()?;
+        let (prefix, namespace) = (prefix_of(name), node.tag_name().namespace().unwrap_or_default());
+        let mut element = Self::new(name);
+        if prefix.is_empty() && namespace != default {
+            element.set("xmlns", namespace);
+        } else if !["", "xml"].contains(&prefix) && (prefix, namespace) != inherited {
+            element.set(&format!("xmlns:{prefix}"), namespace);
+        }
+        for attribute in node.attributes() {
+            let name = &source[attribute.range_qname()];
+            if let Some(namespace) = attribute.namespace().filter(|_| ![prefix, "xml"].contains(&prefix_of(name))) {
+                element.set(&format!("xmlns:{}", prefix_of(name)), namespace);
+            }
+            element.attributes.push((name.to_owned(), attribute.value().to_owned()));
+        }
+        let default = if prefix.is_empty() { namespace } else { default };
+        for child in node.children().filter(Node::is_element) {
+            (depth < DEPTH_MAX).then_some(())?;
+            element.children.push(Self::of(child, (prefix, namespace), default, depth + 1)?);
+        }
+        let text = content(node);
+        let is_whole = element.children.is_empty() && !text.trim().is_empty();
+        element.text = if is_whole { text } else { text.trim().to_owned() };
+        Some(element)
+    }
+
+    /// An empty element.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// The same with an attribute.
+    #[must_use]
+    pub fn with(mut self, attribute: &str, value: &str) -> Self {
+        self.set(attribute, value);
+        self
+    }
+
+    /// The same with this text.
+    #[must_use]
+    pub fn with_text(self, text: &str) -> Self {
+        Self { text: text.to_owned(), ..self }
+    }
+
+    /// The same with one more child.
+    #[must_use]
+    pub fn with_child(mut self, child: Self) -> Self {
+        self.children.push(child);
+        self
+    }
+
+    /// The value of an attribute.
+    pub fn get(&self, attribute: &str) -> Option<&str> {
+        self.attributes.iter().find(|(name, _)| name == attribute).map(|(_, value)| value.as_str())
+    }
+
+    /// The value of an attribute, to be changed.
+    pub fn get_mut(&mut self, attribute: &str) -> Option<&mut String> {
+        self.attributes.iter_mut().find(|(name, _)| name == attribute).map(|(_, value)| value)
+    }
+
+    /// Whether an attribute has one of these values.
+    pub fn is(&self, attribute: &str, values: &[&str]) -> bool {
+        self.get(attribute).is_some_and(|value| values.contains(&value))
+    }
+
+    /// Gives an attribute a value.
+    pub fn set(&mut self, attribute: &str, value: &str) {
+        match self.get_mut(attribute) {
+            Some(old) => value.clone_into(old),
+            None => self.attributes.push((attribute.to_owned(), value.to_owned())),
+        }
+    }
+
+    /// Removes attributes.
+    pub fn unset(&mut self, attributes: &[&str]) {
+        self.attributes.retain(|(name, _)| !attributes.contains(&name.as_str()));
+    }
+
+    /// The first child of this name.
+    pub fn child(&self, name: &str) -> Option<&Self> {
+        self.children.iter().find(|child| child.name == name)
+    }
+
+    /// The same, to be changed.
+    pub fn child_mut(&mut self, name: &str) -> Option<&mut Self> {
+        self.children.iter_mut().find(|child| child.name == name)
+    }
+
+    /// The same, added if there is none.
+    pub fn ensure(&mut self, name: &str) -> &mut Self {
+        let at = self.children.iter().position(|child| child.name == name).unwrap_or_else(|| {
+            self.children.push(Self::new(name));
+            self.children.len() - 1
+        });
+        &mut self.children[at]
+    }
+
+    /// An attribute of the first child of this name.
+    pub fn of_child(&self, name: &str, attribute: &str) -> Option<&str> {
+        self.child(name)?.get(attribute)
+    }
+
+    /// All elements at a path such as `devices/disk`.
+    pub fn all(&self, path: &str) -> Vec<&Self> {
+        path.split('/').fold(vec![self], |found, name| {
+            found.into_iter().flat_map(|parent| &parent.children).filter(|child| child.name == name).collect()
+        })
+    }
+
+    /// The same, to be changed.
+    pub fn all_mut(&mut self, path: &str) -> Vec<&mut Self> {
+        path.split('/').fold(vec![self], |found, name| {
+            found.into_iter().flat_map(|parent| &mut parent.children).filter(|child| child.name == name).collect()
+        })
+    }
+
+    /// Removes the children that have one of these names.
+    pub fn remove(&mut self, names: &[&str]) {
+        self.children.retain(|child| !names.contains(&child.name.as_str()));
+    }
+
+    fn print(&self, out: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
+        let (name, indent) = (&self.name, 2 * depth);
+        write!(out, "{:indent$}<{name}", "")?;
+        for (attribute, value) in &self.attributes {
+            write!(out, " {attribute}='{}'", escaped(value))?;
+        }
+        match (self.text.is_empty(), self.children.is_empty()) {
+            (true, true) => writeln!(out, "/>"),
+            (false, true) => writeln!(out, ">{}</{name}>", escaped(&self.text)),
+            (_, false) => {
+                writeln!(out, ">{}", escaped(&self.text))?;
+                self.children.iter().try_for_each(|child| child.print(out, depth + 1))?;
+                writeln!(out, "{:indent$}</{name}>", "")
+            }
+        }
+    }
+}
+
+impl fmt::Display for Element {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.print(out, 0)
+    }
+}
+
+fn prefix_of(name: &str) -> &str {
+    name.split_once(':').map_or("", |(prefix, _)| prefix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_printed_reads_back_the_same_in_any_namespace() {
+        let xml = "<domain xmlns:q='urn:q' xmlns:unused='urn:u'><!-- c --><title> a &amp; <![CDATA[<b>]]>\n</title>\
+                   <q:line q:a='1'><q:arg value='\"&apos;&#10;'/><plain/></q:line>\
+                   <metadata><x xmlns='urn:x' q:b='2' xml:lang='de'>mixed<y/><z xmlns=''/></x></metadata></domain>";
+        let domain = Element::domain(xml).unwrap();
+        assert_eq!(Element::domain(&domain.to_string()).unwrap(), domain);
+        assert_eq!(domain.child("title").unwrap().text, " a & <b>\n");
+        assert!(domain.attributes.is_empty() && domain.of_child("q:line", "xmlns:q") == Some("urn:q"));
+        assert_eq!(domain.all("metadata/x/z")[0].get("xmlns"), Some(""));
+        assert_eq!(domain.all("metadata/x")[0].get("xmlns:q"), Some("urn:q"));
+    }
+
+    #[test]
+    fn nesting_has_a_bound() {
+        let nested = |levels| format!("<domain>{}{}</domain>", "<a>".repeat(levels), "</a>".repeat(levels));
+        assert!(Element::domain(&nested(DEPTH_MAX)).is_ok());
+        assert_eq!(Element::domain(&nested(100_000)).unwrap_err().code, "domain_unreadable");
+        assert!(Element::domain("<domain xmlns='urn:x'/>").is_err());
+    }
+}

@@ -1,0 +1,120 @@
+//! Defines the domain of a test or a failover: derived from the point, with its files beside its images.
+
+use std::fs;
+use std::path::Path;
+
+use landfall_proto::Refusal;
+use landfall_replica::image::durable::folder_of;
+
+use super::definition::tree::Element;
+use super::definition::{Derived, Wanted, derive};
+use super::domains::Domain;
+use super::host::Host;
+use super::machine_disk::{self, Machine, within};
+use super::role::Role;
+use super::{Replicas, launching, run_files};
+use crate::aside::blocking;
+use crate::service::{Registration, Run, Terms, VmRole};
+
+impl Replicas {
+    pub(super) async fn register_run(
+        &self,
+        registration: &Registration,
+        run: &Run,
+        terms: &Terms,
+        found: Option<Domain>,
+    ) -> Result<(), Refusal> {
+        let (id, origin) = (registration.vm.id, self.origin(registration.vm.id));
+        let Some(image) = run.images.iter().find(|image| image.target.as_str() == machine_disk::TARGET) else {
+            return Err(launching::no_description(&run.command));
+        };
+        let (image, images) = (image.path.clone(), folder_of(&image.path).to_owned());
+        let part = if run.test { VmRole::Test } else { VmRole::FailedOver };
+        let role = Role { part, folder: images.to_string_lossy().into_owned(), autostart: false };
+        let known = found.as_ref().and_then(|found| found.role.as_ref());
+        if known.is_none_or(|known| known.part != part || known.folder != role.folder) {
+            self.domains.refuse_running(id).await?;
+            // Another site may have added the UUID to make the name its own.
+            let name = registration.vm.name.as_str();
+            let name = self.domains.free_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
+            let (machine, wanted) = {
+                let (registration, run, name, is_home) =
+                    (registration.clone(), run.clone(), name.clone(), terms.retired.is_some());
+                blocking(move || {
+                    let machine = machine_disk::read(&image)?;
+                    let role = Role { autostart: machine.autostart && !run.test, ..role };
+                    let wanted = prepare(&registration, &run, &machine, (name, role), is_home)?;
+                    Ok((machine, wanted))
+                })
+                .await?
+            };
+            let (derived, machine) = self.derive(machine, terms, wanted).await?;
+            let Derived { xml, original, keeps_variables, notes, missing, obstacles } = derived;
+            if let Some(obstacle) = obstacles.into_iter().next() {
+                return Err(obstacle);
+            }
+            let (root, placed, origin) = (self.root.clone(), xml.clone(), origin.clone());
+            blocking(move || {
+                if let Some(variables) = machine.variables.as_ref().filter(|_| keeps_variables) {
+                    run_files::place_once(&run_files::variables(&images), variables)?;
+                }
+                run_files::place_tpm(&root, &placed, &machine.tpm)?;
+                origin.begin(original)
+            })
+            .await?;
+            if let Some(found) = found.filter(|found| found.name != name) {
+                self.domains.undefine(&found).await?;
+            }
+            // Before the domain, after which this is not done again.
+            self.set_notes(id, [missing, notes].concat()).await?;
+            self.domains.define(id, xml).await?;
+        }
+        let print = self.domains.found(id).await?.xml;
+        blocking(move || origin.complete(print)).await
+    }
+
+    /// Derives `wanted` for this host as it is now. Gives `machine` back.
+    pub(super) async fn derive(
+        &self,
+        machine: Machine,
+        terms: &Terms,
+        wanted: Wanted,
+    ) -> Result<(Derived, Machine), Refusal> {
+        let domain = Element::domain(&machine.xml)?;
+        let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
+        let (root, terms) = (self.root.clone(), terms.clone());
+        blocking(move || {
+            let size = |path: &str| fs::metadata(within(&root, Path::new(path))).ok().map(|file| file.len());
+            Ok((derive(&machine, &terms, &wanted, &host, &size)?, machine))
+        })
+        .await
+    }
+}
+
+/// Puts the boot files beside the images, and says what is to be defined of them. Blocks.
+fn prepare(
+    registration: &Registration,
+    run: &Run,
+    machine: &Machine,
+    (name, role): (String, Role),
+    is_home: bool,
+) -> Result<Wanted, Refusal> {
+    let (id, images) = (registration.vm.id, Path::new(&role.folder).to_owned());
+    let addressed = registration.vm.adapters.iter().filter(|adapter| !adapter.network.is_empty());
+    let addresses = addressed.map(|adapter| (adapter.mac.to_ascii_lowercase(), adapter.network.clone()));
+    let addresses: std::collections::BTreeMap<_, _> = addresses.collect();
+    // Ours would say DHCP, while the guest's own seed has the addresses of its home.
+    let seed = run.seed.clone().filter(|_| !(is_home && addresses.is_empty() && run_files::has_own_seed(machine, run)));
+    Ok(Wanted {
+        name,
+        id,
+        role,
+        disks: run_files::chains(&run.images)?,
+        direct_io: run.images.iter().all(|image| run_files::has_direct_io(&image.path)),
+        variables: run_files::variables(&images),
+        files: run_files::place_boot_files(&images, machine, run)?,
+        seed,
+        addresses,
+        generation: run_files::generation(&images, id),
+    })
+}

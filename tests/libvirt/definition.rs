@@ -1,0 +1,116 @@
+//! A VM's one definition: what the other site makes of it, what it lacks there, and that it comes home as it was.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use landfall_kit::process::{Node, eventually};
+use landfall_vm::libvirt::replicas::definition::tree::Element;
+
+use crate::machine::{Disk, Machine, path, xml};
+use crate::site::{Host, Users};
+use crate::site_with;
+use crate::stage::{LONG, MAC, MAIL, P_CAP, allow_return, clusters, goes_on, is, replicated, shows};
+
+/// The VM's definition at `host`, without what Landfall notes in it and without the files of its disks.
+fn definition(host: &Host) -> String {
+    let mut domain = Element::domain(&host.virsh(&["dumpxml", "--inactive", "--security-info", MAIL])).unwrap();
+    domain.remove(&["metadata"]);
+    let disks = domain.all_mut("devices/disk").into_iter().filter(|disk| disk.is("device", &["disk"]));
+    disks.for_each(|disk| disk.remove(&["source", "backingStore"]));
+    domain.to_string()
+}
+
+/// Waits until `doctor` at `node` has `words`, or until it does not.
+fn doctor(node: &Node, words: &str, has: bool) {
+    eventually(LONG, &format!("doctor at {} to have {words:?}: {has}", node.name()), || {
+        let said = node.call(["doctor"]).stdout;
+        if said.contains(words) == has { Ok(()) } else { Err(said) }
+    });
+}
+
+/// Hands the VM over, and stops it where it arrives: it has no guest, and would only use the processor.
+fn hand_over(from: &Node, here: &Host, there: &Host) {
+    drop(here.try_virsh(&["destroy", MAIL]));
+    eventually(LONG, "the planned failover", || from.try_cli(["failover", "planned", MAIL, "--yes", "--timeout", "2m"]));
+    there.virsh(&["suspend", MAIL]);
+}
+
+/// A VM whose definition has grown over the years, on a bridge that only its own site has.
+fn define(machine: &Machine<'_>) {
+    let file = |name: &str, bytes: usize| path(&machine.file(name, &"\u{1}".repeat(bytes))).to_owned();
+    let (kernel, seed, ignition) = (file("kernel", 20_000), file("seed.iso", 65_536), file("ignition", 9 << 20));
+    // QEMU's user writes the logs.
+    fs::set_permissions(&machine.folder, Permissions::from_mode(0o777)).unwrap();
+    let logs = path(&machine.folder);
+    let devices = format!(
+        "<disk type='file' device='cdrom'><source file='{seed}'/><target dev='hdc'/></disk>\
+         <interface type='bridge'><mac address='{MAC}'/><source bridge='office'/><model type='virtio'/></interface>\
+         <serial type='file'><source path='{logs}/serial.log'/></serial><graphics type='vnc' port='5977' autoport='no'/>\
+         <channel type='file'><source path='{logs}/channel.log'/><target type='virtio' name='log'/></channel>"
+    );
+    let more = format!(
+        "<kernel>{kernel}</kernel></os><sysinfo type='fwcfg'><entry name='opt/a/b' file='{ignition}'/></sysinfo>"
+    );
+    let described = xml(MAIL, &[Disk::of("vda", &machine.image("vda", "8M"))], &devices).replace("</os>", &more);
+    let described = described.replace("type='qcow2'", "type='qcow2' cache='writethrough'");
+    machine.host.virsh(&["define", path(&machine.file("domain.xml", &described))]);
+}
+
+#[test]
+fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
+    let test = "a VM arrives with its boot files and comes home as it was";
+    let Some(site) = site_with(test, &["p1", "p2", "r1"], Users::Nobody) else { return };
+    let [home, other, away] = site.hosts() else { panic!("three hosts") };
+    for host in [home, other] {
+        host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);
+    }
+    let machine = Machine::at(&site, home, MAIL);
+    define(&machine);
+    let original = definition(home);
+    machine.start();
+    let (r, p) = clusters(&site);
+    let (r1, p1) = (r.first(), p.first());
+    replicated(&r, &p);
+
+    // A file that is too large to travel is a finding at both sites, and the VM is not stopped for nothing.
+    for node in [r1, p1] {
+        doctor(node, "fwcfg 'opt/a/b' is not in the recovery point", true);
+    }
+    let refused = p1.try_cli(["failover", "planned", MAIL, "--yes"]).unwrap_err().to_string();
+    assert!(refused.contains("opt/a/b") && home.virsh(&["domstate", MAIL]) == "paused", "{refused}");
+    machine.file("ignition", "{}");
+    doctor(p1, "opt/a/b", false);
+    doctor(r1, &format!("landfall authorization add {P_CAP} --trusted"), true);
+
+    // A test has a disk that only the running VM has, and says why it does not start.
+    home.virsh(&["attach-disk", MAIL, path(&machine.image("vdb", "4M")), "vdb", "--subdriver", "qcow2"]);
+    shows(r1, "the new disk", |shown| shown["disks"].to_string().contains("vdb"));
+    goes_on(r1);
+    let hook = away.folder().join("etc/hooks/qemu.d/site-rule");
+    fs::write(&hook, "#!/bin/sh\ncase $1:$2 in mail*:prepare) echo 'no room here' >&2; exit 1;; esac\n").unwrap();
+    fs::set_permissions(&hook, Permissions::from_mode(0o755)).unwrap();
+    let failed = r1.try_cli(["failover", "test", MAIL, "--timeout", "10m"]).unwrap_err().to_string();
+    assert!(failed.contains("no room here"), "{failed}");
+    assert!(away.virsh(&["domblklist", &format!("{MAIL} - Test")]).contains("vdb"));
+    r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
+    fs::remove_file(hook).unwrap();
+    home.virsh(&["destroy", MAIL]);
+    shows(r1, "the disk to go", |shown| !shown["disks"].to_string().contains("vdb"));
+
+    hand_over(p1, home, away);
+    let there = Element::domain(&away.virsh(&["dumpxml", "--inactive", MAIL])).unwrap();
+    assert!(!there.to_string().contains(path(&machine.folder)), "{there}");
+    let copies = [&there.all("os/kernel")[0].text, there.all("sysinfo/entry")[0].get("file").unwrap()];
+    assert_eq!(copies.map(|copy| fs::read(copy).unwrap().len()), [20_000, 2]);
+    assert!(away.virsh(&["domblklist", MAIL]).contains("machine.medium-"));
+
+    // The owner changes it there, and the node that it left is no longer the one that starts it.
+    away.virsh(&["setmaxmem", MAIL, "96M", "--config"]);
+    allow_return(&p);
+    eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));
+    is(r1, "primary");
+    goes_on(p1);
+    eventually(LONG, "the replica to move", || p1.try_cli(["vm", "move", MAIL, "--to", "p2", "--timeout", "2m"]));
+    hand_over(r1, away, other);
+    assert_eq!(definition(other), original.replace("<memory unit='KiB'>65536", "<memory unit='KiB'>98304"));
+}
