@@ -40,7 +40,10 @@ fn milliseconds((key, value): (&str, i64)) -> (String, toml::Value) {
 pub fn replicate(p: &Cluster, r: &Cluster) {
     landfall_kit::process::pair(p, r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
-    let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1).writing(100);
+    // All of the guest is in its command: a script in its folder would be missing after a failover.
+    let guest = "n=0; while :; do n=$((n + 1)); printf %0512d $n | \
+                 dd of=\"$1\" bs=512 seek=$((n * 7919 % 2048)) conv=notrunc 2>/dev/null; sleep 0.1; done";
+    let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1).command(["/bin/sh", "-c", guest, "guest", "vda.raw"]);
     vm.create_in(&p.first().vm_path()).unwrap();
     eventually(LONG, "the VM to run", || {
         let shown = p.first().try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
