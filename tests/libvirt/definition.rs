@@ -31,7 +31,9 @@ fn doctor(node: &Node, words: &str, has: bool) {
 /// Hands the VM over, and stops it where it arrives: it has no guest, and would only use the processor.
 fn hand_over(from: &Node, here: &Host, there: &Host) {
     drop(here.try_virsh(&["destroy", MAIL]));
-    eventually(LONG, "the planned failover", || from.try_cli(["failover", "planned", MAIL, "--yes", "--timeout", "2m"]));
+    eventually(LONG, "the planned failover", || {
+        from.try_cli(["failover", "planned", MAIL, "--yes", "--timeout", "2m"])
+    });
     there.virsh(&["suspend", MAIL]);
 }
 

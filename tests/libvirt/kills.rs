@@ -41,8 +41,7 @@ fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
     eventually(LONG, "no job and no scratch file", || {
         host.virsh(&["domjobinfo", MAIL]).contains("None") && scratch.read_dir().unwrap().count() == 0
     });
-    let checkpoints = host.virsh(&["checkpoint-list", MAIL, "--name"]);
-    assert!(checkpoints.lines().count() <= 2, "{checkpoints}");
+    eventually(LONG, "no checkpoint", || host.virsh(&["checkpoint-list", MAIL, "--name"]).is_empty());
 }
 
 #[test]

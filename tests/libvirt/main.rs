@@ -7,10 +7,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod application;
+mod backups;
+mod definition;
 mod demo;
 mod events;
 mod failing_over;
 mod guest;
+mod histories;
 mod hosts;
 mod images;
 mod instants;
@@ -26,6 +29,7 @@ mod replicas;
 mod replicating;
 mod site;
 mod stage;
+mod states;
 mod trap;
 mod volumes;
 mod writing;

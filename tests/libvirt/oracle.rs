@@ -59,7 +59,8 @@ impl Oracle {
     }
 }
 
-fn exported(at: &Cluster, point: u64) -> Result<BTreeMap<String, blake3::Hash>, String> {
+/// The hash of each disk in a point.
+pub fn exported(at: &Cluster, point: u64) -> Result<BTreeMap<String, blake3::Hash>, String> {
     let folder = tempfile::tempdir_in(at.folder()).unwrap();
     let export = ["point", "export", MAIL, path(folder.path()), "--point", &point.to_string()];
     at.first().try_cli(export).map_err(|failure| failure.to_string())?;

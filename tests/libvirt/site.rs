@@ -184,8 +184,14 @@ impl Host {
 
     /// Starts libvirtd; returns before it answers.
     pub fn start_daemon(&self) {
+        self.start_daemon_with(&[]);
+    }
+
+    /// As [`Host::start_daemon`], with these variables in its environment.
+    pub fn start_daemon_with(&self, environment: &[(&str, &str)]) {
         let log = log(&self.folder.join("libvirtd.log"));
         let mut command = self.command("libvirtd");
+        command.envs(environment.iter().copied());
         command.args(["--pid-file", "/run/libvirtd.pid"]).process_group(0);
         command.stdout(log.try_clone().expect("a file can be shared")).stderr(log);
         *self.daemon() = Some(command.spawn().expect("nsenter"));

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::guest::{BOOT_MAX, System, instant_of};
 use crate::machine::{Disk, Machine, image, path};
 use crate::site::{Host, Site};
+use crate::trap::Trap;
 
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 /// For what includes a first copy or a guest's start on a machine with other work.
@@ -201,4 +202,17 @@ pub fn migrate(from: &Host, to: &Host) {
 pub fn allow_return(p: &Cluster) {
     p.first().cli(["settings", "set", "replication_enabled=true"]);
     p.first().cli(["authorization", "add", R_CAP, "--storage", "default"]);
+}
+
+/// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.
+pub fn paused<T>(node: &Node, host: &Host, work: impl FnOnce() -> T) -> T {
+    let has_jobs = host.virsh(&["domstate", MAIL, "--reason"]) == "paused (user)";
+    let trap = Trap::set(host, if has_jobs { "domjobabort" } else { "domjobinfo" }).sprung();
+    node.cli(["vm", "pause", MAIL]);
+    shows(node, "the sender to pause", |shown| shown["activity"] == "paused");
+    drop(trap);
+    eventually(LONG, "the job to end", || !has_jobs || host.virsh(&["domjobinfo", MAIL]).contains("None"));
+    let done = work();
+    node.cli(["vm", "resume", MAIL]);
+    done
 }

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, MemberId, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
+use landfall_proto::message::reading::Note;
 use landfall_proto::model::{
     Departure, DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, PromotionState,
-    Replica, Rival, Side, UnknownRight,
+    Replica, Rival, Side, UnknownRight, VmSpec,
 };
+use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -37,12 +39,29 @@ pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Optio
 }
 
 /// The last content of a VM that was off and locked when its newest acknowledged point was `before`: the change set
-/// after it may have been taken earlier, the one after that cannot.
-pub fn last_content(before: u64, acknowledged: Option<&Point>) -> Option<PointName> {
+/// after it may have been taken earlier, the one after that cannot. From the point `off_since` on, the VM was off at each
+/// instant: that counts also if its guest has crashed or was saved, and the points are only crash-consistent.
+pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
     let settled = point.sequence >= before.saturating_add(2);
-    let sure = point.consistency == Consistency::Off && point.state == PointState::Listed;
+    let was_off = point.consistency == Consistency::Off || off_since.is_some_and(|first| point.sequence >= first);
+    let sure = was_off && point.state == PointState::Listed;
     (settled && sure).then_some(PointName { sequence: point.sequence, root: point.root })
+}
+
+/// What the `notes` of a VM's service have against shutting it down for a planned failover.
+pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
+    let is_obstacle = move |note: &Note| match note.code.as_str() {
+        "vm_transient" | "vm_saved" | "vm_cannot_write" => true,
+        // A disk that is not replicated is not missed.
+        "disk_not_defined" => {
+            vm.disks.iter().any(|disk| note.message.starts_with(&format!("disk {} ", quoted(disk.target.as_str()))))
+        }
+        _ => false,
+    };
+    notes.into_iter().filter(is_obstacle).map(move |Note { code, message, remedy, .. }| {
+        Refusal::new(Class::Refused, &code, format!("{}: {message}", vm.name)).field("vm").remedy(remedy)
+    })
 }
 
 /// What failing over to `chosen` gives up, `now` by the wall clock in milliseconds.
@@ -266,12 +285,16 @@ mod tests {
 
     #[test]
     fn only_a_change_set_that_was_begun_after_the_stop_is_the_last() {
-        assert_eq!(last_content(5, None), None);
-        assert_eq!(last_content(5, Some(&point(6, Consistency::Off))), None);
-        assert_eq!(last_content(5, Some(&point(7, Consistency::Crash))), None);
+        assert_eq!(last_content(5, None, None), None);
+        assert_eq!(last_content(5, None, Some(&point(6, Consistency::Off))), None);
+        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Crash))), None);
+        for (off_since, last) in [(7, Some(7)), (8, None)] {
+            let crashed = last_content(5, Some(off_since), Some(&point(7, Consistency::Crash)));
+            assert_eq!(crashed.map(|point| point.sequence), last);
+        }
         let unsure = Point { state: PointState::Unconfirmed, ..point(7, Consistency::Off) };
-        assert_eq!(last_content(5, Some(&unsure)), None);
-        assert_eq!(last_content(5, Some(&point(7, Consistency::Off))).unwrap().sequence, 7);
+        assert_eq!(last_content(5, None, Some(&unsure)), None);
+        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Off))).unwrap().sequence, 7);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
-use crate::decide::failover::{last_content, learned, wish};
+use crate::decide::failover::{last_content, learned, obstacles, wish};
 use crate::membership::peers;
 use crate::node::answers::mismatched;
 use landfall_api::events::Happening;
@@ -81,6 +81,12 @@ impl Failover {
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         self.step(vm, "stopping", None);
+        // The plan has asked too, but this node may not have answered in time.
+        let notes = self.node.vms.service()?.notes().await?.into_iter().filter(|note| note.vm == vm);
+        if let Some(obstacle) = obstacles(&primary.vm, notes).next() {
+            let remedy = obstacle.remedy.clone().unwrap_or_default();
+            return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));
+        }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
         self.step(vm, "sending", None);
@@ -89,7 +95,9 @@ impl Failover {
         let last = async {
             loop {
                 self.senders.hurry(vm);
-                if let Some(point) = last_content(before, acknowledged().as_ref()) {
+                if let Some(point) =
+                    last_content(before, self.senders.workshop(vm).off_since(stopped.run), acknowledged().as_ref())
+                {
                     return Some(point);
                 }
                 if self.node.state().departures.get(&vm) != Some(departure) {

@@ -1,14 +1,24 @@
 //! `failover planned`: what it would do, and whether the VM can run where it goes.
 
+use std::time::Duration;
+
 use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::census::name;
+use super::census::{ask, name};
+use crate::decide::failover::obstacles;
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
 use landfall_api::shapes::failover::FailoverPlan;
+use landfall_vm::instant::Note;
 use landfall_vm::naming;
+
+/// How long the VM's node may take to ask its hypervisor for the VM's state.
+const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 
 /// What it would do, and everything that stands in its way here.
 pub(super) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
@@ -46,7 +56,7 @@ pub(super) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     }
 }
 
-/// What stands in the way at the other cluster, as long as the VM runs here.
+/// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
 pub(super) async fn prepare_there(
     node: &Node,
     state: &State,
@@ -60,12 +70,32 @@ pub(super) async fn prepare_there(
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }
-    match ask_there(node, state, primary).await {
+    let (notes, there) = tokio::join!(sender_notes(node, state, primary), ask_there(node, state, primary));
+    blockers.extend(obstacles(&primary.vm, notes));
+    plan.warnings.extend(super::network::way_home(state, vm));
+    match there {
         There::Kept(refusal) => blockers.push(refusal),
         There::Silent => {
             let told = format!("{} does not answer: it is unknown whether the VM can be started there", primary.to);
             plan.warnings.push(told);
         }
         There::Runs | There::Off | There::Untold => {}
+    }
+}
+
+/// What the service of the node that has the VM notes of it. If that is not known in time, the node checks it itself
+/// before it stops the VM.
+async fn sender_notes(node: &Node, state: &State, primary: &Primary) -> Vec<Note> {
+    let vm = Some(primary.vm.id);
+    let live = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true));
+    match live.and_then(|sender| state.members.get(&sender)) {
+        Some(member) if member.id == node.me => {
+            tokio::time::timeout(NOTES_DEADLINE, node.vms.notes(vm)).await.unwrap_or_default()
+        }
+        Some(member) => match ask(node, member, &ControlRequest::Notes(Form, vm), NOTES_DEADLINE).await {
+            Ok(ControlAnswer::Notes(_, notes)) => notes,
+            _ => Vec::new(),
+        },
+        None => Vec::new(),
     }
 }

@@ -115,6 +115,7 @@ pub async fn capture(
     // Last of all, so that a VM that leaves this node next takes the mark along.
     let mark = Mark(content_root_of(&scanned.found.disks));
     let thawed = standstill.end_as(mark, base.tip().map(|tip| Mark(tip.root))).await?;
+    workshop.record_instant(sequence, stopped.then_some(frozen.run));
     if let Some(needed) = scanned.writer.lacks() {
         workshop.room.lacks(needed, clock.now());
     }

@@ -262,7 +262,7 @@ impl Senders {
         Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry })
     }
 
-    pub(super) fn workshop(&self, vm: VmId) -> Workshop {
+    pub(crate) fn workshop(&self, vm: VmId) -> Workshop {
         lock(&self.workshops).entry(vm).or_insert_with(|| Workshop::new(self.folder(vm))).clone()
     }
 

@@ -12,8 +12,10 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
-use landfall_proto::{Code, Refusal};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::node::Node;
@@ -66,6 +68,7 @@ pub(super) struct Instants {
     pub service: Arc<dyn VmService>,
     pub clock: Arc<dyn Clock>,
     pub runtime: Handle,
+    pub states: watch::Receiver<Arc<State>>,
     pub vm: VmId,
     pub disk: DiskSpec,
 }
@@ -78,7 +81,8 @@ impl Origin {
             return Ok(Self::Image(image.clone()));
         }
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
-        let instants = Instants { service, clock, runtime: Handle::current(), vm: report.vm.id, disk: disk.clone() };
+        let (runtime, states) = (Handle::current(), node.consensus.watch_state());
+        let instants = Instants { service, clock, runtime, states, vm: report.vm.id, disk: disk.clone() };
         Ok(Self::Instants(instants))
     }
 
@@ -197,9 +201,13 @@ impl Slices {
     }
 
     fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, runtime, vm, disk } = &self.instants;
+        let Instants { service, clock, runtime, states, vm, disk } = &self.instants;
         let mut tries = 0;
         let (standstill, instant) = loop {
+            // This thread outlives its sender, and whoever pauses a VM wants it for another program.
+            if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
+                return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
+            }
             match runtime.block_on(Standstill::slice(service, *vm)) {
                 Err(refusal) if Code::of(&refusal) == Some(Code::VmBusy) && tries < BUSY_TRIES => {
                     tries += 1;

@@ -27,12 +27,14 @@ pub struct Workshop {
     pub room: Room,
     turn: Arc<Mutex<()>>,
     untracked: Arc<std::sync::Mutex<BTreeSet<DiskTarget>>>,
+    /// The run in which the VM was off at the last instant, and the first point that was taken so.
+    off: Arc<std::sync::Mutex<Option<(u64, u64)>>>,
 }
 
 impl Workshop {
     /// The workshop in `folder`. Of each folder there is one: its clones take turns.
     pub fn new(folder: PathBuf) -> Self {
-        Self { folder, room: Room::default(), turn: Arc::default(), untracked: Arc::default() }
+        Self { folder, room: Room::default(), turn: Arc::default(), untracked: Arc::default(), off: Arc::default() }
     }
 
     /// Waits for its turn to change files here. A sender that was ended leaves its work on the disk unfinished, and
@@ -75,6 +77,17 @@ impl Workshop {
     /// can, and the disk is read whole each time.
     pub(super) fn is_untracked(&self, disk: &DiskTarget) -> bool {
         self.untracked.lock().unwrap_or_else(PoisonError::into_inner).contains(disk)
+    }
+
+    /// Records that the point `sequence` was taken while the VM was off in the run `off`, or while it ran.
+    pub(super) fn record_instant(&self, sequence: u64, off: Option<u64>) {
+        let mut known = self.off.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
+    }
+
+    /// The point from which on all were taken while the VM was off in `run`.
+    pub(crate) fn off_since(&self, run: u64) -> Option<u64> {
+        self.off.lock().unwrap_or_else(PoisonError::into_inner).filter(|(off, _)| *off == run).map(|(_, first)| first)
     }
 
     /// Takes in of which disks the changes are `unknown`, and whether the mark was just set.

@@ -2,9 +2,10 @@
 //!
 //! libvirt is asked for the list every few seconds, and for the XML of what is new or has changed, which its events tell.
 //! They are no record: when their stream ends, everything is asked for again, and each VM that is off counts as one that
-//! may have run.
+//! may have run. Everything is also asked for every half minute, in case events do not come at all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,9 +13,11 @@ use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, Launch, VmSpec};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
 
 use super::domain::Domain;
+use super::guard::Armed;
 use super::host::Host;
 use super::image::{self, DiskImage};
 use super::replicas::{hook, launching};
@@ -24,6 +27,8 @@ use crate::vm_path::locked;
 
 /// How often the list is asked for.
 pub(super) const POLL_EVERY: Duration = Duration::from_secs(5);
+/// How many polls it takes until every VM's XML is asked for again.
+const REREAD_EVERY: u64 = 6;
 /// The most VMs that one call asks for: an argument has at most 128 KiB.
 const AT_A_TIME: usize = 256;
 
@@ -48,9 +53,13 @@ pub(super) struct Catalog {
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
     /// What must be asked for again, and whether it may have run since.
     invalid: Mutex<BTreeMap<VmId, bool>>,
+    /// For each running VM the first instant since which no event was missed, and nothing was pulled into an image.
+    /// `None` while no events come.
+    watched: Mutex<Option<BTreeMap<VmId, u64>>>,
     polling: tokio::sync::Mutex<()>,
     wake: Notify,
     polls: watch::Sender<u64>,
+    changes: watch::Sender<()>,
 }
 
 impl Catalog {
@@ -74,6 +83,11 @@ impl Catalog {
         self.polls.subscribe()
     }
 
+    /// Changes with each poll that has read a VM anew.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
     /// Asks libvirt which VMs there are, and what has changed.
     pub(super) async fn poll(&self, host: &Host) -> Result<(), Refusal> {
         let _one = self.polling.lock().await;
@@ -88,8 +102,10 @@ impl Catalog {
         let (all, running) = (ids(lists.first()), ids(lists.get(1)));
         let invalid = std::mem::take(&mut *locked(&self.invalid));
         let before = locked(&self.vms).clone();
+        let is_due = self.polls.borrow().is_multiple_of(REREAD_EVERY);
         let changed = |vm: &VmId| {
-            invalid.contains_key(vm)
+            is_due
+                || invalid.contains_key(vm)
                 || before.get(vm).is_none_or(|known| known.domain.run.is_some() != running.contains(vm))
         };
         let changed: Vec<VmId> = all.iter().copied().filter(changed).collect();
@@ -104,13 +120,15 @@ impl Catalog {
         });
         let looked = join_all(looks).await;
         let vms = looked.into_iter().map(|known| known.map(|known| (known.domain.id, Arc::new(known))));
+        locked(&self.watched).iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
         *locked(&self.vms) = vms.collect::<Result<_, Refusal>>()?;
         self.polls.send_modify(|polls| *polls += 1);
+        self.changes.send_if_modified(|()| !changed.is_empty());
         Ok(())
     }
 
     /// Takes in one line of `virsh event`. Gives the VM that was stopped because its disk cannot be written.
-    pub(super) fn event(&self, line: &str) -> Option<VmId> {
+    fn event(&self, line: &str) -> Option<VmId> {
         let (kind, rest) = line.strip_prefix("event '")?.split_once("' for domain '")?;
         let about = |known: &&Arc<Entry>| {
             rest.strip_prefix(known.domain.name.as_str()).is_some_and(|rest| rest.starts_with("': "))
@@ -129,6 +147,14 @@ impl Catalog {
             }
             _ => false,
         };
+        let breaks_watch = match kind {
+            "lifecycle" => says(&["': Started", "': Stopped"]),
+            "block-job" => says(&["': Block Pull"]),
+            _ => false,
+        };
+        if let (true, Some(known), Some(watched)) = (breaks_watch, &known, locked(&self.watched).as_mut()) {
+            watched.remove(&known.domain.id);
+        }
         if is_change {
             if let Some(known) = &known {
                 self.mark(known.domain.id, ran);
@@ -139,10 +165,40 @@ impl Catalog {
         known.filter(|_| stopped).map(|known| known.domain.id)
     }
 
-    /// Events were missed: the next poll asks for everything again.
-    pub(super) fn invalidate_all(&self) {
-        self.all().iter().for_each(|known| self.mark(known.domain.id, true));
-        self.wake.notify_one();
+    /// Follows libvirt's events for as long as the service runs. `virsh` ends when the daemon does. `stopped` gets each VM
+    /// that was stopped because its disk cannot be written.
+    pub(super) async fn listen(&self, host: &Host, stopped: impl Fn(VmId)) {
+        loop {
+            if let Ok(mut child) = host.virsh.events().stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
+                && let Some(output) = child.stdout.take()
+            {
+                // It would not notice that nobody reads it any more.
+                let armed = Armed::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
+                _ = host.guard.arm(&armed);
+                // Events were missed: the next poll asks for everything again.
+                self.all().iter().for_each(|known| self.mark(known.domain.id, true));
+                self.wake.notify_one();
+                *locked(&self.watched) = Some(BTreeMap::new());
+                let mut lines = BufReader::new(output).lines();
+                while let Ok(Some(line)) = lines.next_line().await {
+                    self.event(&line).into_iter().for_each(&stopped);
+                }
+                *locked(&self.watched) = None;
+                _ = child.kill().await;
+                host.guard.disarm(&armed);
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// The number of the instant since which `vm` is watched; from now on it is, since the instant `now` at the latest.
+    pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
+        locked(&self.watched).as_mut().map(|watched| *watched.entry(vm).or_insert(now))
+    }
+
+    /// Waits until `vm` is off.
+    pub(super) async fn until_off(&self, vm: VmId) {
+        _ = self.polls().wait_for(|_| !self.get(vm).is_ok_and(|known| known.domain.run.is_some())).await;
     }
 
     /// The next poll asks for the VM again.

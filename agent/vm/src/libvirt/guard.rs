@@ -23,6 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use super::checkpoints::withdraw;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::vm_path::locked;
 
@@ -34,7 +35,7 @@ const AGAIN: Duration = Duration::from_millis(500);
 /// Something that must not outlive the VM service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Armed {
-    /// The backup job of a VM, which serves disks on the socket with this name.
+    /// The backup job of a VM, which serves disks on the socket with this name, and its checkpoints.
     Job(VmId, String),
     /// A process with this number that has this word among its arguments: a `qemu-nbd` and its socket, or `virsh event`.
     Server(i32, String),
@@ -215,7 +216,9 @@ pub(super) async fn end(virsh: &Virsh, open: &Armed) {
         let ended = match open {
             Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
             Armed::Server(pid, socket) => end_server(*pid, socket),
-            Armed::Frozen(vm) => thaw_guest(virsh, *vm).await.err().is_none_or(|failure| is_unfrozen(&failure)),
+            Armed::Frozen(vm) => {
+                ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
+            }
         };
         if ended {
             return;
@@ -231,17 +234,6 @@ pub(super) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<
     virsh.run_all(CHANGE, &[&limit("20"), &[command, &id], &limit("-2")]).await.map(drop)
 }
 
-pub(super) async fn thaw_guest(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
-    match ask_guest(virsh, vm, "domfsthaw").await {
-        // libvirt says this of a paused VM as well, which is still frozen when it is resumed.
-        Err(failure) if failure.trouble == Trouble::NotRunning => {
-            let is_off = virsh.run(ASK, &["domid", &vm.to_string()]).await?.trim() == "-";
-            Err(if is_off { failure } else { Failure { trouble: Trouble::Other, ..failure } })
-        }
-        thawed => thawed,
-    }
-}
-
 /// Whether a failure of the guest's agent shows that there is no freeze of ours to end.
 pub(super) fn is_unfrozen(failure: &Failure) -> bool {
     matches!(
@@ -250,47 +242,55 @@ pub(super) fn is_unfrozen(failure: &Failure) -> bool {
     )
 }
 
-/// Whether the job of `vm` that there is now serves disks on `socket`. `domjobabort` ends any job, a migration too.
-pub(super) async fn has_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<bool, Failure> {
-    match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
-        Ok(job) => Ok(job.contains(&format!("/{socket}'"))),
-        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(false),
-        Err(failure) => Err(failure),
-    }
+/// The socket and the scratch files of the backup job that `vm` has now.
+async fn job(virsh: &Virsh, vm: VmId) -> Result<Option<(String, Vec<PathBuf>)>, Failure> {
+    let job = match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
+        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => return Ok(None),
+        job => job?,
+    };
+    Ok(Document::parse(&job).ok().and_then(|job| {
+        let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
+        let files = job.descendants().filter(|node| node.has_tag_name("scratch"));
+        Some((socket.to_owned(), files.filter_map(|node| node.attribute("file")).map(PathBuf::from).collect()))
+    }))
 }
 
-/// Ends the job of `vm` that serves disks on `socket`; whether there was one.
-pub(super) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<bool, Failure> {
-    if !has_job(virsh, vm, socket).await? {
-        return Ok(false);
-    }
-    match virsh.run(CHANGE, &["domjobabort", &vm.to_string()]).await {
-        Ok(_) => Ok(true),
-        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(false),
-        Err(failure) => Err(failure),
-    }
+/// The name of the socket on which a job of `vm` serves disks now.
+pub(super) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Option<String>, Failure> {
+    Ok(job(virsh, vm).await?.map(|(socket, _)| socket))
 }
 
-/// Ends every job whose socket is one of ours, when none of this process can be open. Gives the scratch files of those
-/// that go on all the same.
+/// Ends the job of `vm` that serves disks on `socket`, if that is there, and withdraws the checkpoints.
+pub(super) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(), Failure> {
+    // `domjobabort` ends any job, a migration too.
+    if job_socket(virsh, vm).await?.is_some_and(|open| open == socket) {
+        match virsh.run(CHANGE, &["domjobabort", &vm.to_string()]).await {
+            Ok(_) | Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    withdraw(virsh, vm, socket).await
+}
+
+/// Ends every job whose socket is one of ours, when none of this process can be open, and withdraws the checkpoints that
+/// an earlier service has left. Gives the scratch files of the jobs that go on all the same.
 pub(super) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
     let mut used = Vec::new();
-    for vm in virsh.run(ASK, &["list", "--uuid"]).await?.split_whitespace().filter_map(|id| id.parse::<VmId>().ok()) {
-        let Ok(job) = virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await else { continue };
-        let Some((socket, files)) = of_ours(&job) else { continue };
-        if end_job(virsh, vm, &socket).await.is_err() {
-            used.extend(files);
+    // A VM whose disks are all raw has a job without a checkpoint.
+    let lists: [&[&str]; 2] = [&["list", "--uuid"], &["list", "--inactive", "--with-checkpoint", "--uuid"]];
+    for vm in virsh.run_all(ASK, &lists).await?.split_whitespace().filter_map(|id| id.parse::<VmId>().ok()) {
+        // Without a diagnosis, since nearly no VM has a job.
+        let asked = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await;
+        let open = if matches!(asked, Ok((_, None))) { job(virsh, vm).await.ok().flatten() } else { None };
+        let ended = match open.filter(|(socket, _)| socket.starts_with(SOCKET)) {
+            Some((socket, files)) => end_job(virsh, vm, &socket).await.inspect_err(|_| used.extend(files)),
+            None => withdraw(virsh, vm, "").await,
+        };
+        if let Err(failure) = ended {
+            tracing::warn!(%vm, %failure, "what an earlier service has left of a job is not removed");
         }
     }
     Ok(used)
-}
-
-/// The socket and the scratch files of a job, if its socket is one of ours.
-fn of_ours(job: &str) -> Option<(String, Vec<PathBuf>)> {
-    let job = Document::parse(job).ok()?;
-    let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
-    let files = job.descendants().filter(|node| node.has_tag_name("scratch")).filter_map(|node| node.attribute("file"));
-    socket.starts_with(SOCKET).then(|| (socket.to_owned(), files.map(PathBuf::from).collect()))
 }
 
 /// Ends the server `pid` where it is still the one on `socket`; whether it is gone.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
-use super::guard::{self, Armed, ask_guest, is_unfrozen, thaw_guest};
+use super::guard::{self, Armed, ask_guest, is_unfrozen};
 use super::host::Host;
 use super::virsh::Trouble;
 use crate::instant::Note;
@@ -69,7 +69,7 @@ impl FrozenGuest {
 
     /// Thaws it, and says for how long it was frozen. A failure can mean that it has thawed too early, as Windows does.
     pub(super) async fn thaw(self) -> Result<Duration, String> {
-        let thawed = thaw_guest(&self.host.virsh, self.vm).await;
+        let thawed = ask_guest(&self.host.virsh, self.vm, "domfsthaw").await;
         let took = self.host.clock.now().since(self.since);
         if thawed.is_ok() {
             self.release()

@@ -1,6 +1,8 @@
 //! What the service works with on its host, and what it asks of a VM.
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +12,12 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
+use super::checkpoints;
 use super::domain::{Disk, Domain, Source};
 use super::guard::Guard;
 use super::image::{self, DiskImage};
 use super::machine::Description;
-use super::marks::{MARKS, OURS, Recorded, written};
+use super::marks::{MARKS, Recorded, written};
 use super::scratch::Scratch;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::aside::aside;
@@ -66,7 +69,7 @@ impl Drop for XmlFile {
 pub(super) struct DomainState {
     /// What its XML says.
     pub domain: Domain,
-    /// The checkpoints that are Landfall's.
+    /// The checkpoints that are Landfall's: none, unless something has broken off.
     pub checkpoints: Vec<String>,
     /// Whether libvirt keeps the VM when it is off.
     pub persistent: bool,
@@ -96,7 +99,11 @@ impl Host {
         let [job, checkpoints, information, state, xml, described] = answers.as_slice() else {
             return Err(unclear(vm));
         };
-        let domain = self.domain(xml).await?;
+        let mut domain = self.domain(xml).await?;
+        // A VM that was restored runs with the marks that it was saved with. Those set meanwhile are in its definition.
+        let defined = Domain::parse(described).map(|defined| defined.marks).unwrap_or_default();
+        domain.marks.retain(|live| defined.iter().all(|defined| defined.mark != live.mark));
+        domain.marks.extend(defined);
         if let Some(kind) = field(job, "Job type:").filter(|kind| *kind != "None") {
             let operation = field(job, "Operation:").unwrap_or(kind).to_lowercase();
             let message = format!("VM {} is busy: libvirt runs another job for it ({operation})", domain.name);
@@ -104,10 +111,9 @@ impl Host {
                 "no action is needed: it is tried again when that has ended; `virsh domjobinfo {id}` shows it"
             )));
         }
-        let ours = checkpoints.lines().map(str::trim).filter(|name| name.starts_with(OURS));
         Ok(DomainState {
             domain,
-            checkpoints: ours.map(str::to_owned).collect(),
+            checkpoints: checkpoints::ours(checkpoints),
             persistent: field(information, "Persistent:") != Some("no"),
             state: state.trim().to_owned(),
             description: Description::of(xml, described, information),
@@ -145,8 +151,11 @@ impl Host {
     pub(super) async fn xml_file(&self, text: String) -> Result<XmlFile, Refusal> {
         let file = XmlFile(self.private.join(format!("{}.xml", self.numbers.next()?)));
         let path = file.0.clone();
-        let written =
-            aside(move || fs::write(&path, text)).await.unwrap_or_else(|_| Err(std::io::Error::other("broken off")));
+        // A VM's description has the passwords of its display.
+        let write = move || {
+            fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
+        };
+        let written = aside(write).await.unwrap_or_else(|_| Err(std::io::Error::other("broken off")));
         written.map_err(|error| unreadable(&file.path(), &error))?;
         Ok(file)
     }

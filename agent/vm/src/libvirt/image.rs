@@ -1,5 +1,5 @@
 //! What the image of a disk is: how large the disk is, whether QEMU can record in it what is written, and what keeps it
-//! from being replicated. Nothing but the header is read.
+//! from being replicated. Nothing but headers is read.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,6 +10,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::qcow2::{self, MAGIC};
 
 use super::domain::{Disk, Domain, Source};
+use super::layers::{self, Layer};
 use crate::service::{Image, ImageFormat};
 
 /// How much of disks that cannot be tracked is read anew for each recovery point. Other jobs of the VM, migrations
@@ -32,6 +33,16 @@ pub(super) struct DiskImage {
     pub tracked: bool,
     /// How many snapshots are within it.
     pub snapshots: u64,
+    /// The image and its backing files.
+    pub layers: Vec<Layer>,
+}
+
+impl DiskImage {
+    /// Whether its files are still those that were found. Blocks.
+    pub(super) fn has_same_layers(&self) -> bool {
+        let now = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
+        now.iter().map(|layer| &layer.id).eq(self.layers.iter().map(|layer| &layer.id))
+    }
 }
 
 /// Looks at the image of `disk`, which lies at `path`. Blocks.
@@ -91,6 +102,7 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
         read_only: disk.read_only,
         tracked: format == ImageFormat::Qcow2 && !disk.read_only,
         snapshots,
+        layers: layers::chain(path, format == ImageFormat::Qcow2),
     })
 }
 

@@ -15,9 +15,7 @@ use super::guest::FrozenGuest;
 use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::job::{Begun, Job};
-use super::off::{Off, Untouched};
-use super::replicas::is_locked;
-use super::retired::REPLICAS;
+use super::off::{Off, Untouched, is_off};
 use super::scratch::CHECK_EVERY;
 use super::virsh::{ASK, CHANGE, Failure};
 use crate::directory::HOLD_MAX;
@@ -140,8 +138,9 @@ impl Instants {
                 .field("vm")
                 .remedy("read its recovery points: `landfall point list`"));
         }
+        let watched = self.catalog.watch(vm, id.0);
         let seen = host.query(vm).await?;
-        if known.domain.run != seen.domain.run {
+        if (known.domain.run, &known.domain.disks) != (seen.domain.run, &seen.domain.disks) {
             self.catalog.invalidate(vm);
             self.catalog.poll(host).await?;
             known = self.catalog.get(vm)?;
@@ -157,29 +156,29 @@ impl Instants {
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
-        let (held, mut instant, least) = if seen.domain.run.is_some() {
-            let Some(asked) = asked else {
-                let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
-                return Err(Refusal::new(Class::Refused, "vm_runs", message)
-                    .field("vm")
-                    .remedy("upgrade the agent of this node, which reads running VMs in another way, or stop the VM"));
+        let (held, mut instant, least) =
+            if seen.domain.run.is_some() && (asked.is_none() || !is_off(&seen, &found).await) {
+                let Some(asked) = asked else {
+                    let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
+                    return Err(Refusal::new(Class::Refused, "vm_runs", message).field("vm").remedy(
+                        "upgrade the agent of this node, which reads running VMs in another way, or stop the VM",
+                    ));
+                };
+                let least = host.scratch.reserve()?;
+                let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
+                let (job, instant) = self.read_running(frozen, seen, found, asked, watched).await?;
+                (Held::Job(Box::new(job)), instant, least)
+            } else {
+                // What a guest had in its memory is not on its disks.
+                let at_rest =
+                    seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
+                let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
+                let images = found.iter().map(|found| found.image.clone()).collect();
+                let (off, mut views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;
+                let unchanged = since.is_some_and(|mark| self.untouched.since(&off, mark));
+                views.iter_mut().for_each(|view| view.unchanged = unchanged);
+                (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
             };
-            let least = host.scratch.reserve()?;
-            let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
-            let (job, instant) = self.read_running(frozen, seen, found, asked).await?;
-            (Held::Job(Box::new(job)), instant, least)
-        } else {
-            // What a guest had in its memory is not on its disks.
-            // One that has crashed and is locked stays as it is, and a planned failover waits for such a point.
-            let crashed = seen.state.ends_with("(crashed)") && !is_locked(&host.private.join(REPLICAS), vm);
-            let at_rest = !crashed && !seen.state.ends_with("(saved)");
-            let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
-            let images = found.iter().map(|found| found.image.clone()).collect();
-            let (off, mut views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;
-            let unchanged = since.is_some_and(|mark| self.untouched.since(&off, mark));
-            views.iter_mut().for_each(|view| view.unchanged = unchanged);
-            (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
-        };
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
         Ok((held, instant, least))
@@ -192,9 +191,14 @@ impl Instants {
         seen: DomainState,
         found: Vec<DiskImage>,
         asked: Asked,
+        watched: Option<u64>,
     ) -> Result<(Job, Instant), Refusal> {
-        let guest = if asked.application { Some(FrozenGuest::freeze(&self.host, seen.domain.id).await) } else { None };
-        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, asked.since).await;
+        let guest = match asked.application {
+            true if seen.state.starts_with("running") => Some(FrozenGuest::freeze(&self.host, seen.domain.id).await),
+            true => Some(Err(format!("the VM is {}", seen.state))),
+            false => None,
+        };
+        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, (asked.since, watched)).await;
         let mut instant = Instant::from(frozen);
         if let Some(guest) = guest {
             match async { guest?.thaw().await }.await {
@@ -212,13 +216,15 @@ impl Instants {
 
     /// Forgets the marks of a VM. No instant begins meanwhile.
     pub(super) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
-        if self.catalog.get(vm)?.domain.marks.is_empty() {
+        let known = self.catalog.get(vm)?;
+        let mut tops = known.images.iter().flatten().filter_map(|found| found.layers.first());
+        if known.domain.marks.is_empty() && tops.all(|top| top.bitmaps.is_empty()) {
             return Ok(());
         }
         let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
         self.enter(id, vm)?;
         let forgotten = tokio::spawn(async move {
-            let forgotten = super::job::forget_marks(&this.host, vm).await;
+            let forgotten = super::checkpoints::forget_marks(&this.host, vm).await;
             locked(&this.open).remove(&id);
             this.catalog.invalidate(vm);
             forgotten

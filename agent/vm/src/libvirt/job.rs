@@ -1,9 +1,9 @@
 //! An instant of a VM that runs: a backup job of libvirt, from whose server its disks are read while the guest goes on.
 //!
-//! Each job makes a checkpoint, from which QEMU records what is written. [`Job::end`] either keeps it under a mark or
-//! deletes it. The marks and checkpoints change before the job ends: until then no migration can take the VM away.
+//! Each job begins a bitmap, in which QEMU records what is written. [`Job::end`] either keeps it under a mark or deletes
+//! it. The marks and checkpoints change before the job ends: until then no migration can take the VM away.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,15 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant as Moment, sleep};
 
+use super::checkpoints::{Script, redefinition, stale};
+use super::covered;
 use super::edits::escaped;
-use super::guard::{Armed, SOCKET, end_job, has_job};
+use super::guard::{Armed, SOCKET, end_job, job_socket};
 use super::host::{DomainState, Host, XmlFile};
 use super::image::DiskImage;
-use super::marks::{OURS, Recorded, redefinition};
-use super::virsh::{ASK, CHANGE, Trouble};
+use super::marks::{OURS, Recorded};
+use super::virsh::{CHANGE, Trouble};
+use crate::aside::aside;
 use crate::instant::{Mark, View};
 use crate::service::Image;
 
@@ -34,17 +37,11 @@ pub(super) struct Job {
     /// The VM.
     pub vm: VmId,
     socket: String,
-    /// Its checkpoint; none where QEMU can record the writes of no disk.
-    own: Option<Checkpoint>,
+    /// The name of its bitmaps; none where QEMU can record the writes of no disk.
+    own: Option<String>,
     seen: DomainState,
+    found: Vec<DiskImage>,
     files: Vec<PathBuf>,
-}
-
-/// A checkpoint, and the disks that it is for.
-#[derive(Clone, Debug)]
-struct Checkpoint {
-    name: String,
-    disks: Vec<String>,
 }
 
 /// What a job offers.
@@ -62,105 +59,122 @@ struct Plan<'a> {
     number: u64,
     socket: &'a Path,
     found: &'a [DiskImage],
+    /// With the disks whose changes are known.
     since: Option<&'a Recorded>,
-    own: Option<&'a Checkpoint>,
+    own: Option<&'a str>,
 }
 
 impl Job {
-    /// Begins the job `number` of the VM that was `seen`, with what was written since the mark.
+    /// Begins the job `number` of the VM that was `seen`, with what was written since the mark. The VM has been
+    /// watched since the instant with the number `watched`.
     pub(super) async fn begin(
         host: &Arc<Host>,
         number: u64,
-        mut seen: DomainState,
+        seen: DomainState,
         found: Vec<DiskImage>,
-        since: Option<Mark>,
+        (since, watched): (Option<Mark>, Option<u64>),
     ) -> Result<Begun, Refusal> {
-        let vm = seen.domain.id;
-        let folder = folder(&host.domains, &seen)?;
-        let socket = socket_name(number);
-        let tracked = found.iter().filter(|found| found.tracked).map(|found| found.image.target.to_string());
-        let tracked: Vec<String> = tracked.collect();
+        let (vm, socket) = (seen.domain.id, socket_name(number));
+        let path = folder(&host.domains, &seen.domain.name, seen.domain.run.unwrap_or_default())?.join(&socket);
         // Another node may have given the same number to a VM that has come here.
-        let name = format!("{OURS}{}-{number}", host.node);
-        let own = (!tracked.is_empty()).then_some(Checkpoint { name, disks: tracked });
-        redefine_missing(host, &mut seen).await?;
-        let mut since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned();
-        let files: Vec<PathBuf> =
-            read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
-        let mut job = Self { vm, socket, own, seen, files };
-        let path = folder.join(&job.socket);
-        host.guard.arm(&job.armed())?;
-        loop {
-            let plan = Plan { number, socket: &path, found: &found, since: since.as_ref(), own: job.own.as_ref() };
-            let failure = match plan.begin(host, vm).await {
-                Ok(()) => break,
-                Err(failure) => failure,
-            };
-            if let Some(lost) = since.take_if(|_| failure.code == LOST) {
-                tracing::warn!(vm = %job.seen.domain.name, err = %failure, "what was written to the VM is not known");
-                delete_checkpoint(host, vm, &lost.checkpoint).await;
-                job.seen.checkpoints.retain(|name| *name != lost.checkpoint);
-                job.seen.domain.marks.retain(|mark| mark.checkpoint != lost.checkpoint);
-                continue;
-            }
-            job.close(host, false, &BTreeSet::new()).await;
-            return Err(failure);
-        }
-        let views = read(&found).map(|found| {
-            let target = &found.image.target;
-            let mut view = View::new(target.clone(), path.clone(), target.to_string());
-            let is_known = since.as_ref().is_some_and(|since| since.disks.iter().any(|disk| disk == target.as_str()));
-            view.changed = (is_known && found.tracked).then(|| format!("qemu:dirty-bitmap:{CHANGED}"));
-            view
+        let prefix = format!("{OURS}{}-", host.node);
+        let own = found.iter().any(|found| found.tracked).then(|| format!("{prefix}{number}"));
+        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).map(|since| {
+            let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
+            let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
+            let known = found.iter().filter(|found| since.layers(found, watched).is_some());
+            Recorded { disks: known.map(layers).collect(), ..since.clone() }
         });
-        let views = views.collect();
-        Ok(Begun { job, views, images: found.into_iter().map(|found| found.image).collect() })
+        let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
+        let mut job = Self { vm, socket, own, seen, found, files };
+        host.guard.arm(&job.armed())?;
+        match job.open(host, number, &path, since.filter(|since| !since.disks.is_empty())).await {
+            Ok(views) => Ok(Begun { views, images: job.found.iter().map(|found| found.image.clone()).collect(), job }),
+            Err(refusal) => {
+                job.close(host, false).await;
+                Err(refusal)
+            }
+        }
+    }
+
+    async fn open(
+        &mut self,
+        host: &Host,
+        number: u64,
+        socket: &Path,
+        mut since: Option<Recorded>,
+    ) -> Result<Vec<View>, Refusal> {
+        if let Some(mark) = &since {
+            let file = redefinition(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
+            let command =
+                ["checkpoint-create", &self.vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
+            match host.guard.awaited(&host.virsh).run(CHANGE, &command).await {
+                Ok(_) => self.seen.checkpoints.push(mark.checkpoint.clone()),
+                Err(failure) if failure.trouble == Trouble::TrackingLost => {
+                    tracing::warn!(vm = %self.seen.domain.name, %failure, "what was written to the VM is not known");
+                    since = None;
+                }
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+        let plan = Plan { number, socket, found: &self.found, since: since.as_ref(), own: self.own.as_deref() };
+        plan.begin(host, self.vm).await?;
+        // A pull may have ended since the layers were looked at. None can while the job is open.
+        let found = self.found.clone();
+        let is_same = aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false);
+        let view = |found: &DiskImage| {
+            let target = &found.image.target;
+            let mut view = View::new(target.clone(), socket.to_owned(), target.to_string());
+            view.changed = (is_same && plan.is_known(found)).then(|| format!("qemu:dirty-bitmap:{CHANGED}"));
+            view
+        };
+        let mut views: Vec<View> = read(&self.found).map(view).collect();
+        if let Some(since) = since.as_ref().filter(|since| since.shared) {
+            let now = covered::written(&views, &self.found).await;
+            covered::verify(host, self.vm, since, &now, &mut views).await;
+        }
+        Ok(views)
     }
 
     /// Whether the VM is still read through this job: then everything that was read is of one instant.
-    pub(super) async fn is_held(&self, host: &Host) -> bool {
-        has_job(&host.virsh, self.vm, &self.socket).await.unwrap_or_else(|failure| {
+    async fn is_held(&self, host: &Host) -> bool {
+        let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
             tracing::warn!(vm = %self.vm, %failure, "libvirt does not say whether a backup job is still open");
-            false
-        })
+        });
+        open.is_ok_and(|open| open.as_ref() == Some(&self.socket))
     }
 
     /// Ends it, and keeps it under the first mark where there is one. Of the earlier marks only the second one stays.
     /// Whether the instant held until now.
     pub(super) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
         let held = self.is_held(host).await;
-        let mut stale = BTreeSet::new();
-        if held {
-            stale.extend(self.own.iter().map(|own| own.name.clone()));
-            if let Some((mark, keep)) = marks
-                && let Some(kept) = self.record(host, mark, keep).await
-            {
-                stale.extend(self.seen.checkpoints.iter().cloned());
-                stale.retain(|name| kept.iter().all(|kept| kept.checkpoint != *name));
-            }
-        }
-        self.close(host, held, &stale).await;
+        let is_clean = held && {
+            let kept = self.record(host, marks).await;
+            self.abort(host, kept.as_ref().unwrap_or(&self.seen.domain.marks)).await
+        };
+        self.close(host, is_clean).await;
         held
     }
 
     /// Writes the marks into the VM's metadata; gives those that stay.
-    async fn record(&self, host: &Host, mark: Mark, keep: Option<Mark>) -> Option<Vec<Recorded>> {
-        let Checkpoint { name, disks } = self.own.clone()?;
-        let own = Recorded { mark, checkpoint: name, disks };
+    async fn record(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<Recorded>> {
+        let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
+        let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
         let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
-        let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
-        match host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
-            Ok(()) => Some(kept),
-            Err(failure) => {
-                tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
-                None
-            }
+        let kept: Vec<Recorded> =
+            [Recorded { mark, checkpoint, disks, shared: false }].into_iter().chain(before).collect();
+        if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
+            tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+            return None;
         }
+        if kept.iter().all(|kept| !kept.shared) {
+            covered::forget(host, self.vm);
+        }
+        Some(kept)
     }
 
-    /// Deletes the checkpoints that are `stale` and ends the job, as far as it is still there.
-    async fn close(self, host: &Arc<Host>, held: bool, stale: &BTreeSet<String>) {
-        let is_clean = held && self.abort(host, stale).await;
+    /// Ends the job, as far as it is still there.
+    async fn close(self, host: &Arc<Host>, is_clean: bool) {
         if !is_clean && let Err(failure) = end_job(&host.virsh, self.vm, &self.socket).await {
             // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
             tracing::warn!(vm = %self.vm, %failure, "a backup job is ended as soon as libvirt answers");
@@ -183,19 +197,22 @@ impl Job {
         self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
-    /// Whether all went well, up to the files of the job.
-    async fn abort(&self, host: &Host, stale: &BTreeSet<String>) -> bool {
-        let id = self.vm.to_string();
-        let delete: Vec<[&str; 3]> = stale.iter().map(|name| ["checkpoint-delete", &id, name.as_str()]).collect();
-        let abort = ["domjobabort", &id];
-        let commands: Vec<&[&str]> = delete.iter().map(<[&str; 3]>::as_slice).chain([abort.as_slice()]).collect();
-        if let Ok((_, Some(failure))) | Err(failure) = host.virsh.each(CHANGE, &commands).await {
-            tracing::warn!(vm = %self.vm, %failure, "a backup job did not end cleanly");
-            // A bitmap that a killed QEMU never saved cannot be deleted, and would keep its checkpoint for ever.
-            for checkpoint in stale {
-                delete_checkpoint(host, self.vm, checkpoint).await;
+    /// Withdraws the checkpoints, deletes the bitmaps that no mark among `kept` names, and ends the job. Whether all
+    /// went well, up to the files of the job.
+    async fn abort(&self, host: &Host, kept: &[Recorded]) -> bool {
+        let (mut script, earlier) = (Script::default(), &self.seen.domain.marks);
+        for name in self.seen.checkpoints.iter().chain(&self.own).collect::<BTreeSet<_>>() {
+            let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
+            script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
+        }
+        script.delete(host, self.vm, stale(&self.found, earlier, kept)).await;
+        script.add("domjobabort", self.vm, &[]);
+        let failure = script.run(&host.virsh).await.err();
+        if let Some(failure) = &failure {
+            tracing::info!(vm = %self.vm, %failure, "a backup job did not end cleanly");
+            if matches!(failure.trouble, Trouble::NoDaemon | Trouble::Silent) {
+                return false;
             }
-            return false;
         }
         // libvirt answers before the job is gone; its files go with it.
         let until = Moment::now() + TIDY;
@@ -205,12 +222,14 @@ impl Job {
             }
             sleep(POLL).await;
         }
-        true
+        failure.is_none()
     }
 }
 
-/// The code of a refusal that says that a checkpoint is broken.
-const LOST: &str = "tracking_lost";
+/// A disk as a mark records it.
+fn layers(found: &DiskImage) -> (String, Vec<String>) {
+    (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
+}
 
 impl Plan<'_> {
     async fn begin(&self, host: &Host, vm: VmId) -> Result<(), Refusal> {
@@ -220,23 +239,17 @@ impl Plan<'_> {
         }
         let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
         let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
-        let begun = host.guard.awaited(&host.virsh).run(CHANGE, &command).await;
-        begun.map(drop).map_err(|failure| match failure.trouble {
-            Trouble::TrackingLost => Refusal::new(Class::Failed, LOST, failure.said),
-            _ => failure.into(),
-        })
+        Ok(host.guard.awaited(&host.virsh).run(CHANGE, &command).await.map(drop)?)
     }
 
     /// Whether the changes of a disk are known.
     fn is_known(&self, found: &DiskImage) -> bool {
-        let target = found.image.target.as_str();
-        found.tracked && self.since.is_some_and(|since| since.disks.iter().any(|disk| disk == target))
+        self.since.is_some_and(|since| since.disks.contains_key(found.image.target.as_str()))
     }
 
     fn backup(&self, host: &Host) -> String {
         let disks: String = self.found.iter().map(|found| self.disk(host, found)).collect();
-        let since = self.since.filter(|_| self.found.iter().any(|found| self.is_known(found)));
-        let since = since.map(|since| format!("<incremental>{}</incremental>", escaped(&since.checkpoint)));
+        let since = self.since.map(|since| format!("<incremental>{}</incremental>", escaped(&since.checkpoint)));
         let socket = escaped(&self.socket.to_string_lossy());
         format!(
             "<domainbackup mode='pull'>{}<server transport='unix' socket='{socket}'/><disks>{disks}</disks></domainbackup>",
@@ -267,7 +280,7 @@ impl Plan<'_> {
             let kind = if found.tracked { "bitmap" } else { "no" };
             format!("<disk name='{}' checkpoint='{kind}'/>", found.image.target)
         });
-        let (name, disks) = (escaped(&own.name), disks.collect::<String>());
+        let (name, disks) = (escaped(own), disks.collect::<String>());
         Some(format!("<domaincheckpoint><name>{name}</name><disks>{disks}</disks></domaincheckpoint>"))
     }
 }
@@ -277,67 +290,17 @@ fn read(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
     found.iter().filter(|found| !found.read_only)
 }
 
-/// Lets libvirt know the checkpoints of the VM's marks again that it does not have: those of a VM that has come here.
-/// Marks whose bitmaps are gone are dropped.
-async fn redefine_missing(host: &Host, seen: &mut DomainState) -> Result<(), Refusal> {
-    let known = seen.checkpoints.clone();
-    let missing: Vec<Recorded> =
-        seen.domain.marks.iter().filter(|mark| !known.contains(&mark.checkpoint)).cloned().collect();
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let id = seen.domain.id.to_string();
-    let xml = host.virsh.run(ASK, &["dumpxml", &id, "--inactive"]).await?;
-    let created = host.clock.wall().0 / 1000;
-    for recorded in missing {
-        let file = host.xml_file(redefinition(&recorded, created, &xml)).await?;
-        let command = ["checkpoint-create", &id, &file.path(), "--redefine", "--redefine-validate"];
-        let redefined = host.virsh.run(CHANGE, &command).await;
-        match redefined {
-            Ok(_) => seen.checkpoints.push(recorded.checkpoint),
-            Err(failure) => {
-                tracing::warn!(vm = %seen.domain.name, %failure, "what was written since an earlier instant is not known");
-                seen.domain.marks.retain(|mark| mark.checkpoint != recorded.checkpoint);
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Deletes all marks and checkpoints of a VM. libvirt removes bitmaps only while it runs: the marks of a VM that is off
-/// stay until then, since they name its bitmaps.
-pub(super) async fn forget_marks(host: &Host, vm: VmId) -> Result<(), Refusal> {
-    let mut seen = host.query(vm).await?;
-    let runs = seen.domain.run.is_some();
-    if runs {
-        redefine_missing(host, &mut seen).await?;
-    }
-    for checkpoint in &seen.checkpoints {
-        delete_checkpoint(host, vm, checkpoint).await;
-    }
-    if runs {
-        host.write_marks(vm, seen.persistent, true, &[]).await?;
-    }
-    Ok(())
-}
-
-/// Deletes a checkpoint, with its bitmaps as far as libvirt can.
-async fn delete_checkpoint(host: &Host, vm: VmId, checkpoint: &str) {
-    let id = vm.to_string();
-    if host.virsh.run(CHANGE, &["checkpoint-delete", &id, checkpoint]).await.is_err() {
-        _ = host.virsh.run(CHANGE, &["checkpoint-delete", &id, checkpoint, "--metadata"]).await;
-    }
-}
-
-/// libvirt's folder for a running VM. Its name has the beginning of the VM's, so it is found by the number of the run.
-fn folder(domains: &Path, seen: &DomainState) -> Result<PathBuf, Refusal> {
-    let prefix = format!("domain-{}-", seen.domain.run.unwrap_or_default());
-    let entries = std::fs::read_dir(domains).into_iter().flatten().flatten();
-    let found = entries
-        .map(|entry| entry.path())
-        .find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix)));
-    found.ok_or_else(|| {
-        let message = format!("libvirt's folder of VM {} is not in {}", seen.domain.name, domains.display());
+/// libvirt's folder for the run `run` of the VM `name`: it has that number and the beginning of the name. A power cut
+/// leaves the folders of other VMs behind, whose numbers are given again.
+fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
+    let prefix = format!("domain-{run}-");
+    let entries = std::fs::read_dir(domains).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let is_beginning = |short: &[u8]| name.as_bytes().starts_with(short);
+    let own =
+        entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
+    // The longest, because `web` begins `web2`.
+    own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
+        let message = format!("libvirt's folder of VM {name} is not in {}", domains.display());
         Refusal::new(Class::Failed, "no_domain_folder", message)
             .remedy("run the VM service as root, and on the host itself if it runs in a container")
     })
@@ -359,6 +322,18 @@ pub(super) fn socket_name(number: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_socket_is_in_the_folder_of_this_vm_whatever_a_power_cut_has_left() {
+        let domains = tempfile::tempdir().unwrap();
+        for left in ["1-mail", "1-web", "1-web2", "1-web23", "12-web2", "1-a-name-of-more-than-"] {
+            std::fs::create_dir(domains.path().join(format!("domain-{left}"))).unwrap();
+        }
+        for (name, own) in [("web", "web"), ("web2", "web2"), ("a-name-of-more-than-twenty", "a-name-of-more-than-")] {
+            assert_eq!(folder(domains.path(), name, 1), Ok(domains.path().join(format!("domain-1-{own}"))));
+        }
+        assert_eq!(folder(domains.path(), "erp", 1).unwrap_err().code, "no_domain_folder");
+    }
 
     #[test]
     fn a_socket_is_named_as_shortly_as_the_monitor() {

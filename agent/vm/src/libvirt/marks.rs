@@ -1,17 +1,21 @@
-//! Instants that are remembered with the VM: each is a checkpoint of libvirt, named by a mark in the domain's metadata.
+//! Instants that are remembered with the VM: each is a bitmap in its images, named by a mark in the domain's metadata.
 //!
-//! libvirt takes the metadata along when a VM migrates, but not its checkpoints. Their bitmaps are in the images, so
-//! [`redefinition`] lets libvirt know them anew.
+//! An external snapshot continues a bitmap in the new image, where it lacks the earlier writes. Nothing in an image tells
+//! such a continuation from a whole bitmap, and `blockpull` or `qemu-img convert` leave it alone. So a mark names the files
+//! that each disk had, and [`Recorded::layers`] trusts a bitmap only if its beginning is still among them.
+
+use std::collections::BTreeMap;
 
 use landfall_proto::id::Root;
 use roxmltree::Node;
 
 use super::edits::escaped;
+use super::image::DiskImage;
 use crate::instant::Mark;
 
 /// The namespace of the marks, and the key by which `virsh metadata` finds them.
 pub(super) const MARKS: &str = "urn:landfall:marks";
-/// How the names of Landfall's checkpoints begin.
+/// How the names of Landfall's bitmaps and checkpoints begin.
 pub(super) const OURS: &str = "landfall-";
 
 /// An instant that is remembered.
@@ -19,10 +23,32 @@ pub(super) const OURS: &str = "landfall-";
 pub(super) struct Recorded {
     /// Its name for the agent.
     pub mark: Mark,
-    /// The checkpoint that covers what was written since.
+    /// The name of the bitmaps that cover what was written since.
     pub checkpoint: String,
-    /// The disks that the checkpoint is for.
-    pub disks: Vec<String>,
+    /// The disks that have one, each with its layers at the time, top first. Version 0.1.0 recorded no layers.
+    pub disks: BTreeMap<String, Vec<String>>,
+    /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
+    pub shared: bool,
+}
+
+impl Recorded {
+    /// Over how many layers from the top the bitmap of a disk is spread; `None` unless it is certain that those cover
+    /// every write since. The top layer's own bitmap is still to be checked: only QEMU knows it while the VM runs.
+    ///
+    /// `watched`: the VM has run under this service's eyes since, and nothing was pulled. Only then is a commit trusted,
+    /// because it merges a continuation whose beginning is lost as if that were whole.
+    pub(super) fn layers(&self, found: &DiskImage, watched: bool) -> Option<usize> {
+        let then = self.disks.get(found.image.target.as_str()).filter(|_| found.tracked)?;
+        let lowest = found.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
+        let (top, below) = found.layers.get(..=lowest)?.split_first()?;
+        // QEMU cannot merge bitmaps of different sizes.
+        let is_whole =
+            below.iter().all(|layer| layer.bitmap(&self.checkpoint) == Some(true) && layer.bytes == top.bytes);
+        let now: Vec<&String> = found.layers[lowest..].iter().map(|layer| &layer.id).collect();
+        let is_same = now.iter().copied().eq(then);
+        let is_committed = watched && now.iter().all(|layer| then.contains(layer));
+        (is_whole && (is_same || is_committed)).then_some(lowest + 1)
+    }
 }
 
 /// The marks of the domain `root`.
@@ -35,8 +61,13 @@ pub(super) fn read(root: Node<'_, '_>) -> Vec<Recorded> {
 
 fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
     let checkpoint = node.attribute("checkpoint").filter(|name| name.starts_with(OURS))?.to_owned();
-    let disks = node.attribute("disks")?.split_whitespace().map(str::to_owned).collect();
-    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks })
+    let mut layers = node.attribute("layers").unwrap_or_default().split_whitespace();
+    let disk = |target: &str| {
+        (target.to_owned(), layers.next().into_iter().flat_map(|ids| ids.split(',')).map(str::to_owned).collect())
+    };
+    let (disks, shared) =
+        (node.attribute("disks")?.split_whitespace().map(disk).collect(), node.has_attribute("shared"));
+    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, shared })
 }
 
 fn mark(hex: &str) -> Option<Mark> {
@@ -52,23 +83,15 @@ fn mark(hex: &str) -> Option<Mark> {
 
 /// The marks as `virsh metadata --set` takes them.
 pub(super) fn written(marks: &[Recorded]) -> String {
-    let each = marks.iter().map(|Recorded { mark, checkpoint, disks }| {
-        let (checkpoint, disks) = (escaped(checkpoint), escaped(&disks.join(" ")));
-        format!("<mark content='{}' checkpoint='{checkpoint}' disks='{disks}'/>", mark.0)
+    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, shared }| {
+        let (targets, layers): (Vec<&str>, Vec<String>) =
+            disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
+        let [checkpoint, targets, layers] =
+            [checkpoint, &targets.join(" "), &layers.join(" ")].map(|text| escaped(text));
+        let shared = if *shared { " shared='yes'" } else { "" };
+        format!("<mark content='{}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'{shared}/>", mark.0)
     });
     format!("<marks>{}</marks>", each.collect::<String>())
-}
-
-/// The description by which libvirt knows a checkpoint again whose bitmaps are in the images. `domain` is the VM's own,
-/// as `virsh dumpxml --inactive` prints it.
-pub(super) fn redefinition(recorded: &Recorded, created: u64, domain: &str) -> String {
-    let name = escaped(&recorded.checkpoint);
-    let disk = |target: &String| format!("<disk name='{}' checkpoint='bitmap' bitmap='{name}'/>", escaped(target));
-    let disks: String = recorded.disks.iter().map(disk).collect();
-    format!(
-        "<domaincheckpoint><name>{name}</name><creationTime>{created}</creationTime><disks>{disks}</disks>{domain}\
-         </domaincheckpoint>"
-    )
 }
 
 #[cfg(test)]
@@ -79,14 +102,15 @@ mod tests {
 
     #[test]
     fn marks_read_back_as_they_were_written() {
-        let marks = [
-            Recorded {
-                mark: Mark(Root([0xa5; 32])),
-                checkpoint: "landfall-r1-7".to_owned(),
-                disks: vec!["vda".to_owned(), "vdb".to_owned()],
-            },
-            Recorded { mark: Mark(Root([1; 32])), checkpoint: "landfall-r2-9".to_owned(), disks: Vec::new() },
-        ];
+        let disks = [("vda", vec!["a1".to_owned(), "a0".to_owned()]), ("vdb", vec!["b0".to_owned()])];
+        let first = Recorded {
+            mark: Mark(Root([0xa5; 32])),
+            checkpoint: "landfall-r1-7".to_owned(),
+            disks: disks.map(|(target, layers)| (target.to_owned(), layers)).into(),
+            shared: true,
+        };
+        let checkpoint = "landfall-r2-9".to_owned();
+        let marks = [first, Recorded { mark: Mark(Root([1; 32])), checkpoint, disks: BTreeMap::new(), shared: false }];
         // The prefix is libvirt's: it puts the key in front of what it was given.
         let inner = written(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
         let inner = inner.replace("</marks>", "</l:marks>").replace("<mark ", "<l:mark ");

@@ -1,11 +1,14 @@
 //! The `libvirt` VM service: the VMs that libvirt runs on this host.
 //!
 //! A VM that runs is read through a backup job of libvirt, one that is off through `qemu-nbd`. Both serve
-//! the disks over NBD, with what was written since an instant that was marked before. libvirt keeps the marks with the
-//! VM, so they go where it goes. In the VM path is only what the service itself remembers, and room for what guests
-//! overwrite while they are read.
+//! the disks over NBD, with what was written since an instant that was marked before. The marks are in the VM's metadata
+//! and their bitmaps in its images, so they go where it goes.
+//! In the VM path is only what the service itself remembers, and room for what guests overwrite while they are read.
 
 mod catalog;
+mod checkpoints;
+mod covered;
+mod diagnosis;
 mod domain;
 mod edits;
 mod guard;
@@ -15,6 +18,7 @@ mod host;
 mod image;
 mod instants;
 mod job;
+mod layers;
 mod machine;
 mod marks;
 mod notes;
@@ -23,6 +27,7 @@ pub mod replicas;
 mod retired;
 mod scratch;
 mod service;
+mod stopping;
 pub mod virsh;
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! An instant of a VM that is off: `qemu-nbd` serves its images, each with the bitmap that QEMU left in it.
 //!
-//! The images are not locked, so that the VM can be started. Then the instant has not held.
+//! The images are not locked, so that the VM can be started. Then the instant has not held. A VM that was restored or
+//! migrated while paused is read this way too: until it is resumed its QEMU has let go of the images, and begins no job.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,9 +20,11 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant as Moment, sleep};
 
+use super::covered::{self, Written};
 use super::guard::Armed;
 use super::host::{DomainState, Host};
 use super::image::DiskImage;
+use super::layers::has_writer;
 use super::marks::Recorded;
 use super::virsh::ASK;
 use crate::aside::{BrokeOff, aside};
@@ -36,7 +39,7 @@ const POLL: Duration = Duration::from_millis(10);
 /// The most connections to one server: the agent reads a disk on several.
 const CLIENTS: &str = "--shared=16";
 
-/// What the file system says of each image; nothing of a device.
+/// What the file system says of each image and backing file; nothing of a device.
 type Stamps = Vec<(PathBuf, Option<FileStamp>)>;
 
 /// An instant of a VM that is off.
@@ -47,14 +50,18 @@ pub(super) struct Off {
     /// The number of its run, which changes when it is started.
     pub run: u64,
     seen: DomainState,
+    /// The images that the VM writes.
+    written_to: Vec<PathBuf>,
     since: Option<Recorded>,
+    /// What the bitmaps of that mark have recorded.
+    written: Written,
     stamps: Stamps,
     /// Whether any later write would change the stamps: all images are files, and none was written just now.
     quiet: bool,
     servers: Vec<Server>,
 }
 
-/// The marks that were set while a VM was off, with its run and its images as they were. No checkpoint can be made then:
+/// The marks that were set while a VM was off, with its run and its images as they were. No bitmap can be begun then:
 /// without this, a VM that has not run since its first copy would be read whole for each point.
 #[derive(Debug, Default)]
 pub(super) struct Untouched(Mutex<BTreeMap<VmId, (Mark, u64, Stamps)>>);
@@ -96,17 +103,22 @@ impl Off {
         served: bool,
     ) -> Result<(Self, Vec<View>), Refusal> {
         let vm = seen.domain.id;
-        let stamps = stamps(found.iter().map(|found| found.image.path.clone()).collect()).await?;
+        let layers = found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone());
+        let stamps = stamps(layers.collect()).await;
         let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned();
         let now = i128::from(host.clock.wall().0) * 1_000_000;
         let is_quiet = |stamp: FileStamp| now - stamp.mtime_nanos > QUIET_NANOS;
         let quiet = !stamps.is_empty() && stamps.iter().all(|(_, stamp)| stamp.is_some_and(is_quiet));
-        let mut off = Self { vm, run, seen, since, stamps, quiet, servers: Vec::new() };
+        let (written_to, written) = (written_to(found), Written::new());
+        let mut off = Self { vm, run, seen, written_to, since, written, stamps, quiet, servers: Vec::new() };
         let mut views = Vec::new();
         for found in found.iter().filter(|_| served) {
-            let target = found.image.target.as_str();
-            let covered = off.since.as_ref().filter(|since| since.disks.iter().any(|disk| disk == target));
-            let bitmap = covered.map(|since| since.checkpoint.clone());
+            // `qemu-nbd` offers the bitmap of one layer.
+            let is_whole = |since: &&Recorded| {
+                let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
+                since.layers(found, false) == Some(1) && top == Some(true)
+            };
+            let bitmap = off.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone());
             let view = match off.serve(host, &found.image, bitmap.as_deref()).await {
                 Err(refusal) if bitmap.is_some() => {
                     tracing::warn!(vm = %off.seen.domain.name, %refusal, "what was written to the VM is not known");
@@ -121,6 +133,10 @@ impl Off {
                     return Err(refusal);
                 }
             }
+        }
+        off.written = covered::written(&views, found).await;
+        if let Some(since) = off.since.as_ref().filter(|since| since.shared) {
+            covered::verify(host, vm, since, &off.written, &mut views).await;
         }
         Ok((off, views))
     }
@@ -163,13 +179,14 @@ impl Off {
     pub(super) async fn is_held(&self, host: &Host, run: Option<u64>) -> bool {
         let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
         let paths = self.stamps.iter().map(|(path, _)| path.clone()).collect();
-        state.is_ok_and(|state| state.trim() == "shut off")
-            && run == Some(self.run)
-            && stamps(paths).await.as_ref() == Ok(&self.stamps)
+        let is_still = match self.seen.domain.run {
+            None => state.is_ok_and(|state| state.trim() == "shut off"),
+            Some(_) => state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.written_to.clone()).await,
+        };
+        is_still && run == Some(self.run) && stamps(paths).await == self.stamps
     }
 
-    /// Ends it, and has the first mark remembered where there is one. No checkpoint can be made while a VM is off: the
-    /// mark gets the one since which was read, which covers more. Whether the instant held until now.
+    /// Ends it, and has the first mark remembered where there is one. Whether the instant held until now.
     pub(super) async fn end(
         mut self,
         host: &Host,
@@ -178,18 +195,30 @@ impl Off {
         untouched: &Untouched,
     ) -> bool {
         let held = self.is_held(host, run).await;
-        if let Some((mark, _)) = marks.filter(|_| held && self.quiet) {
-            untouched.record(&self, mark);
-        }
-        if let (true, Some((mark, keep)), Some(since)) = (held, marks, self.since.take()) {
-            let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
-            let kept: Vec<Recorded> = [Recorded { mark, ..since }].into_iter().chain(before.cloned()).collect();
-            if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, false, &kept).await {
-                tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+        if let Some((mark, keep)) = marks.filter(|_| held) {
+            if self.quiet {
+                untouched.record(&self, mark);
             }
+            self.share(host, mark, keep).await;
         }
         self.close(host).await;
         held
+    }
+
+    /// No bitmap can be begun while a VM is off: `mark` shares that of the mark since which was read, which covers more.
+    async fn share(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
+        let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
+            return;
+        };
+        let own = Recorded { mark, shared: true, ..since };
+        let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
+        let kept: Vec<Recorded> = [&own].into_iter().chain(before).cloned().collect();
+        covered::save(host, self.vm, &own, std::mem::take(&mut self.written), &kept).await;
+        if let Err(failure) =
+            host.write_marks(self.vm, self.seen.persistent, self.seen.domain.run.is_some(), &kept).await
+        {
+            tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+        }
     }
 
     async fn close(&mut self, host: &Host) {
@@ -201,9 +230,22 @@ impl Off {
     }
 }
 
-async fn stamps(paths: Vec<PathBuf>) -> Result<Stamps, Refusal> {
-    let read = move || paths.into_iter().map(|path| FileStamp::of(&path).map(|stamp| (path, stamp))).collect();
-    aside(read).await.unwrap_or_else(|BrokeOff| Ok(Vec::new()))
+/// Whether the VM that was `seen` is read from its images.
+pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
+    seen.domain.run.is_none() || (seen.state.starts_with("paused") && is_let_go(written_to(found)).await)
+}
+
+fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {
+    found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect()
+}
+
+async fn is_let_go(images: Vec<PathBuf>) -> bool {
+    aside(move || !images.iter().any(|image| has_writer(image))).await.unwrap_or(false)
+}
+
+async fn stamps(paths: Vec<PathBuf>) -> Stamps {
+    let read = move || paths.into_iter().map(|path| (path.clone(), FileStamp::of(&path).ok().flatten())).collect();
+    aside(read).await.unwrap_or_else(|BrokeOff| Vec::new())
 }
 
 /// Whether the server speaks. It listens already before it has opened the image and found the bitmap.

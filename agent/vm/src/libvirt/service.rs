@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,24 +11,24 @@ use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
-use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::{Catalog, POLL_EVERY};
-use super::guard::{Armed, Guard, GuardProgram, end_leftover};
+use super::guard::{Guard, GuardProgram, end_leftover};
 use super::host::Host;
 use super::instants::Instants;
 use super::replicas::Replicas;
 use super::scratch::Scratch;
-use super::virsh::{CHANGE, Failure, Virsh};
-use super::{guest, health, notes, retired};
+use super::stopping::Obstacles;
+use super::virsh::{Failure, Virsh};
+use super::{guest, health, notes, retired, stopping};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::directory::{Home, refuse_second};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
-    ASK_AGAIN, FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
+    FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
@@ -42,10 +41,6 @@ const DOMAINS: &str = "/var/lib/libvirt/qemu";
 const FIRST_POLL: Duration = Duration::from_secs(10);
 /// How often it is checked whether this host can do what the service needs, where it could.
 const HEALTH_EVERY: Duration = Duration::from_secs(60);
-/// How long a VM that did not answer may take to show that it is off.
-const ENDING: Duration = Duration::from_secs(10);
-/// How long a guest may take to shut down.
-const SHUTDOWN: Duration = Duration::from_secs(120);
 
 /// What a `libvirt` service is made of.
 #[derive(Clone, Debug)]
@@ -95,6 +90,7 @@ struct Inner {
     catalog: Arc<Catalog>,
     instants: Arc<Instants>,
     replicas: Replicas,
+    obstacles: Obstacles,
     /// Why this host cannot do what is needed.
     fault: Mutex<Option<Refusal>>,
     /// Why VMs cannot be locked here, which a planned failover needs.
@@ -169,6 +165,7 @@ impl Inner {
             catalog,
             instants,
             replicas,
+            obstacles: Obstacles::default(),
             fault: Mutex::default(),
             unlocked: Mutex::default(),
             home,
@@ -209,27 +206,10 @@ impl Inner {
         join_all(self.locations.iter().map(|location| location.clone().probe(self.clock.clone()))).await;
     }
 
-    /// Runs a command that changes a VM, and looks at it anew.
-    async fn change(&self, vm: VmId, command: &[&str]) -> Result<(), Failure> {
-        let changed = self.host.virsh.run(CHANGE, command).await;
-        self.follow(vm).await;
-        changed.map(drop)
-    }
-
     /// Looks at a VM that has just changed.
     async fn follow(&self, vm: VmId) {
         self.catalog.invalidate(vm);
         self.poll().await;
-    }
-
-    /// Waits until `vm` is off.
-    async fn until_off(&self, vm: VmId) {
-        let mut polls = self.catalog.polls();
-        while self.catalog.get(vm).is_ok_and(|known| known.domain.run.is_some()) {
-            if polls.changed().await.is_err() {
-                return;
-            }
-        }
     }
 }
 
@@ -277,30 +257,12 @@ async fn probe_forever(inner: Arc<Inner>) {
     }
 }
 
-/// Follows libvirt's events. `virsh` ends when the daemon does.
 async fn events(inner: Arc<Inner>) {
-    loop {
-        let mut command = inner.host.virsh.command();
-        let spawned = command.args(["event", "--all", "--loop"]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        if let Ok(mut child) = spawned
-            && let Some(output) = child.stdout.take()
-        {
-            // It would not notice that nobody reads it any more.
-            let armed = Armed::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
-            _ = inner.host.guard.arm(&armed);
-            inner.catalog.invalidate_all();
-            let mut lines = BufReader::new(output).lines();
-            while let Ok(Some(line)) = lines.next_line().await {
-                if let Some(vm) = inner.catalog.event(&line) {
-                    let instants = inner.instants.clone();
-                    tokio::spawn(async move { instants.unblock(vm).await });
-                }
-            }
-            _ = child.wait().await;
-            inner.host.guard.disarm(&armed);
-        }
-        sleep(POLL_EVERY).await;
-    }
+    let unblock = |vm| {
+        let instants = inner.instants.clone();
+        tokio::spawn(async move { instants.unblock(vm).await });
+    };
+    tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.follow(&inner.host, &inner.catalog));
 }
 
 #[async_trait]
@@ -344,25 +306,8 @@ impl VmService for Libvirt {
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
-        let (known, id) = (self.inner.catalog.get(vm)?, vm.to_string());
         self.inner.replicas.restart_when_unlocked(vm).await?;
-        let ask = ["shutdown", &id, "--mode", "agent,acpi"];
-        if let Err(failure) = self.inner.change(vm, &ask).await {
-            // One that ends at that very moment does not answer.
-            return timeout(ENDING, self.inner.until_off(vm)).await.map_err(|_| failure.into());
-        }
-        let off = async {
-            while timeout(ASK_AGAIN, self.inner.until_off(vm)).await.is_err() {
-                // It fails if the guest ends at this moment.
-                drop(self.inner.change(vm, &ask).await);
-            }
-        };
-        timeout(SHUTDOWN, off).await.map_err(|_| {
-            let message = format!("VM {} did not shut down within {} s", known.domain.name, SHUTDOWN.as_secs());
-            Refusal::new(Class::Failed, "vm_does_not_stop", message)
-                .field("vm")
-                .remedy(format!("shut it down from within, or turn it off as a power cut would: `virsh destroy {id}`"))
-        })
+        stopping::shut_down(&self.inner.host, &self.inner.catalog, vm).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
@@ -394,11 +339,12 @@ impl VmService for Libvirt {
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
+        let obstacles = self.inner.obstacles.now(&self.inner.host, &self.inner.catalog).await;
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(guest::notes(&self.inner.host)).chain(locked(&self.inner.unlocked).clone());
-        Ok(own.chain(self.inner.replicas.notes().await?).collect())
+        Ok(own.chain(obstacles).chain(self.inner.replicas.notes().await?).collect())
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

@@ -89,6 +89,15 @@ fn changed(instant: &Instant, disk: usize) -> Vec<(u64, u64)> {
     dirty.map(|extent| (extent["start"].as_u64().unwrap() >> 10, extent["length"].as_u64().unwrap() >> 10)).collect()
 }
 
+fn checkpoints() -> String {
+    virsh(&["checkpoint-list", VM, "--name"]).trim().to_owned()
+}
+
+/// How many bitmaps of Landfall's the image of a VM that is off has.
+fn bitmaps(image: &Path) -> usize {
+    good("qemu-img", &["info", "-U", image.to_str().unwrap()]).matches("name: landfall-").count()
+}
+
 async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Moment::now() + DEADLINE;
     while !is_so() {
@@ -163,8 +172,8 @@ async fn scenario(folder: &Path) {
     let service = service.await.unwrap();
     marks(&service).await;
     refusals(&service, folder).await;
-    moved_and_off(&service, &disks).await;
-    lost(&service).await;
+    off(&service, &disks).await;
+    lost(&service, &disks[0]).await;
     ended(&service, folder).await;
     assert_eq!(service.probe().await, Ok(()));
     assert_eq!(std::fs::read_dir(folder.join("vms/.landfall/scratch")).unwrap().count(), 0);
@@ -256,12 +265,12 @@ async fn marks(service: &Libvirt) {
     assert!(service.thaw_as(second.id(), mark(2), Some(mark(1))).await.unwrap().held);
     let slice = instant(service, None).await;
     assert!(service.thaw(slice.id()).await.unwrap().held);
-    assert_eq!(virsh(&["checkpoint-list", VM, "--name"]).split_whitespace().count(), 2);
+    assert_eq!(checkpoints(), "");
     write(0, 4, "16M", "4k");
     let third = instant(service, Some(mark(2))).await;
     assert_eq!(changed(&third, 0), [(16384, 64)]);
     assert!(service.thaw_as(third.id(), mark(3), Some(mark(2))).await.unwrap().held);
-    assert_eq!(virsh(&["checkpoint-list", VM, "--name"]).split_whitespace().count(), 2);
+    assert_eq!(checkpoints(), "");
 }
 
 /// Somebody else's job, a second instant and an older agent.
@@ -279,16 +288,12 @@ async fn refusals(service: &Libvirt, folder: &Path) {
     until("the other job is gone", || virsh(&["domjobinfo", VM]).contains("None")).await;
 }
 
-/// A VM that has come from another node, and one that is off.
-async fn moved_and_off(service: &Libvirt, disks: &[PathBuf]) {
-    // What a migration does: the bitmaps and the metadata arrive, libvirt's checkpoints do not.
-    for name in virsh(&["checkpoint-list", VM, "--name"]).split_whitespace() {
-        virsh(&["checkpoint-delete", VM, name, "--metadata"]);
-    }
+/// A VM that is off.
+async fn off(service: &Libvirt, disks: &[PathBuf]) {
     write(0, 5, "32M", "4k");
-    let moved = instant(service, Some(mark(3))).await;
-    assert_eq!(changed(&moved, 0), [(32768, 64)]);
-    assert!(service.thaw_as(moved.id(), mark(4), Some(mark(3))).await.unwrap().held);
+    let last = instant(service, Some(mark(3))).await;
+    assert_eq!(changed(&last, 0), [(32768, 64)]);
+    assert!(service.thaw_as(last.id(), mark(4), Some(mark(3))).await.unwrap().held);
 
     write(0, 6, "40M", "4k");
     let off = {
@@ -296,6 +301,7 @@ async fn moved_and_off(service: &Libvirt, disks: &[PathBuf]) {
         instant(service, Some(mark(4))).await
     };
     assert_eq!((off.frozen.method, changed(&off, 0)), (FreezeMethod::Off, vec![(40960, 64)]));
+    assert_eq!(bitmaps(&disks[0]), 2, "those of the two marks");
     assert_reads(&off, 0, 6, "40M");
     assert_eq!(off.frozen.images[1].path, disks[0]);
     let machine = machine_disk::read(&off.frozen.images[0].path).unwrap();
@@ -313,7 +319,7 @@ async fn moved_and_off(service: &Libvirt, disks: &[PathBuf]) {
 }
 
 /// A QEMU that was killed has not saved what it recorded.
-async fn lost(service: &Libvirt) {
+async fn lost(service: &Libvirt, image: &Path) {
     let pid = std::fs::read_dir("/run/libvirt/qemu").unwrap().flatten().map(|entry| entry.path());
     let pid =
         pid.filter(|path| path.extension().is_some_and(|end| end == "pid")).find(|path| !path.ends_with("driver.pid"));
@@ -326,7 +332,9 @@ async fn lost(service: &Libvirt) {
     let again = instant(service, Some(mark(8))).await;
     changed(&again, 0);
     assert!(service.thaw(again.id()).await.unwrap().held);
-    assert_eq!(virsh(&["checkpoint-list", VM, "--name"]).split_whitespace().count(), 1, "the broken one is gone");
+    virsh(&["destroy", VM]);
+    assert_eq!((bitmaps(image), checkpoints()), (1, String::new()), "the broken ones are gone");
+    service.start(id()).await.unwrap();
 }
 
 /// A backup job that is not the service's.

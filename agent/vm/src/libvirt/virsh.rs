@@ -1,4 +1,4 @@
-//! `virsh`, one process a step: the only file that names it and reads its words.
+//! `virsh`, one process a step: the only file that names it.
 //!
 //! A process has an exit code and a standard error of its own, a call that hangs is ended by killing it, and a crash of
 //! libvirt's client harms nobody else.
@@ -13,6 +13,8 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 use tokio::process::Command;
 use tokio::time::timeout;
+
+use super::diagnosis;
 
 /// How long a call may take that only asks.
 pub const ASK: Duration = Duration::from_secs(20);
@@ -33,7 +35,8 @@ pub struct Virsh {
     held: Option<Arc<OwnedFd>>,
 }
 
-/// What went wrong, as far as something depends on it. The words are those of libvirt 9.0 and 11.3.
+/// What went wrong, as far as something depends on it. It is found by asking for the VM's state afterwards, so the
+/// kinds that are about a VM need a command that names it by its UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
     /// `virsh` is not installed.
@@ -60,39 +63,23 @@ pub enum Trouble {
     GuestAgentAbsent,
     /// The guest's agent does not take the command: it is forbidden, or somebody else has frozen the guest.
     GuestAgentRefuses,
-    /// This host's QEMU does not have the machine type.
+    /// This host's QEMU does not have the machine type. Only a hint: a daemon that does not speak English gives `Other`.
     MachineType,
     /// Anything else: it is reported and tried again.
     Other,
 }
 
 impl Trouble {
+    /// What is known without asking again. That it has no connection, `virsh` says itself.
     fn of(said: &str) -> Self {
-        const WORDS: &[(&str, Trouble)] = &[
-            ("checkpoint inconsistent", Trouble::TrackingLost),
-            ("does not support machine type", Trouble::MachineType),
-            ("cannot acquire state change lock", Trouble::Busy),
-            ("another job is active", Trouble::Busy),
-            ("already in active block job", Trouble::Busy),
-            ("no job is active", Trouble::NoJob),
-            ("no domain backup job", Trouble::NoJob),
-            ("agent is not configured", Trouble::GuestAgentAbsent),
-            ("agent is not connected", Trouble::GuestAgentAbsent),
-            ("has been disabled", Trouble::GuestAgentRefuses),
-            ("agent is not", Trouble::NoGuestAgent),
-            ("agent not", Trouble::NoGuestAgent),
-            ("failed to connect to the hypervisor", Trouble::NoDaemon),
-            ("failed to get domain", Trouble::NoDomain),
-            ("domain not found", Trouble::NoDomain),
-            ("not running", Trouble::NotRunning),
-        ];
         let said = said.to_lowercase();
-        if said.contains("failed to connect to the hypervisor")
-            && ["permission denied", "authentication", "polkit"].iter().any(|word| said.contains(word))
-        {
-            return Self::Denied;
+        let says = |words: &[&str]| words.iter().any(|word| said.contains(word));
+        match says(&["failed to connect to the hypervisor"]) {
+            true if says(&["permission denied", "authentication", "polkit"]) => Self::Denied,
+            true => Self::NoDaemon,
+            false if says(&["does not support machine type"]) => Self::MachineType,
+            false => Self::Other,
         }
-        WORDS.iter().find(|(word, _)| said.contains(word)).map_or(Self::Other, |(_, trouble)| *trouble)
     }
 }
 
@@ -162,9 +149,8 @@ impl Virsh {
 
     /// Runs one command; gives what it printed.
     pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
-        self.call(deadline, arguments.iter().map(OsString::from))
-            .await
-            .and_then(|(answer, errors, succeeded)| if succeeded { Ok(answer) } else { Err(failure(&errors)) })
+        let (answer, errors, succeeded) = self.call(deadline, arguments.iter().map(OsString::from)).await?;
+        if succeeded { Ok(answer) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
     }
 
     /// Runs several commands in one process, which costs half of what one process each does. All of them run, whatever
@@ -172,11 +158,27 @@ impl Virsh {
     pub async fn run_all(&self, deadline: Duration, commands: &[&[&str]]) -> Result<String, Failure> {
         let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
         let (answer, errors, succeeded) = self.call(deadline, [OsString::from(script.join("; "))]).await?;
-        if succeeded && errors.trim().is_empty() { Ok(answer) } else { Err(failure(&errors)) }
+        if succeeded && errors.trim().is_empty() {
+            Ok(answer)
+        } else {
+            Err(diagnosis::of(self, commands, failure(&errors)).await)
+        }
     }
 
     /// What each of several commands printed, and what went wrong with any of them: all of them run, whatever fails.
     pub async fn each(
+        &self,
+        deadline: Duration,
+        commands: &[&[&str]],
+    ) -> Result<(Vec<String>, Option<Failure>), Failure> {
+        match self.each_undiagnosed(deadline, commands).await? {
+            (answers, Some(failure)) => Ok((answers, Some(diagnosis::of(self, commands, failure).await))),
+            good => Ok(good),
+        }
+    }
+
+    /// As [`Virsh::each`], without finding out what kind of failure there was.
+    pub(super) async fn each_undiagnosed(
         &self,
         deadline: Duration,
         commands: &[&[&str]],
@@ -195,8 +197,20 @@ impl Virsh {
 
     /// The command for a `virsh` that goes on by itself, such as `event`.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
-        // Its words decide what is done, so they must be the ones that we know.
+        self.prepared(Command::new(&self.program))
+    }
+
+    /// The command that prints each event as it comes. `virsh` 8.0 would hold them back until its buffer is full.
+    pub(super) fn events(&self) -> Command {
+        let mut unbuffered = Command::new("stdbuf");
+        unbuffered.arg("-oL").arg(&self.program);
+        let mut command = self.prepared(unbuffered);
+        command.args(["event", "--all", "--loop"]);
+        command
+    }
+
+    fn prepared(&self, mut command: Command) -> Command {
+        // What it prints is read, so it must be English.
         command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).kill_on_drop(true);
         let held = self.held.as_ref().and_then(|file| file.try_clone().ok());
         command.stdin(held.map_or_else(Stdio::null, Stdio::from));
@@ -249,27 +263,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_libvirt_says_decides_what_is_done() {
+    fn only_what_virsh_says_itself_decides_what_is_done() {
         for (said, trouble) in [
-            (
-                "error: failed to get domain 'x'\nerror: Domain not found: no domain with matching name 'x'",
-                Trouble::NoDomain,
-            ),
-            (
-                "error: Timed out during operation: cannot acquire state change lock (held by monitor=remoteDispatch)",
-                Trouble::Busy,
-            ),
-            ("error: checkpoint inconsistent: missing or broken bitmap 'm1' for disk 'vdc'", Trouble::TrackingLost),
-            ("error: Requested operation is not valid: domain is not running", Trouble::NotRunning),
-            ("error: Requested operation is not valid: no job is active on the domain", Trouble::NoJob),
-            ("error: Guest agent is not responding: QEMU guest agent is not connected", Trouble::GuestAgentAbsent),
+            ("error: Requested operation is not valid: domain is not running", Trouble::Other),
             ("error: failed to connect to the hypervisor\nerror: Failed to connect socket", Trouble::NoDaemon),
             (
                 "error: failed to connect to the hypervisor\nerror: Failed to connect socket to \
                  '/var/run/libvirt/libvirt-sock': Permission denied",
                 Trouble::Denied,
             ),
-            ("error: Domain backup job id not found: no domain backup job present", Trouble::NoJob),
             ("", Trouble::Other),
         ] {
             assert_eq!(failure(said).trouble, trouble, "{said}");

@@ -1,0 +1,188 @@
+//! Shuts a VM down from whatever state it is in, and names beforehand the states in which a planned failover would
+//! lose something.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use tokio::time::timeout;
+
+use super::catalog::Catalog;
+use super::domain::Domain;
+use super::host::{Host, field};
+use super::replicas::is_locked;
+use super::retired::REPLICAS;
+use super::virsh::{ASK, CHANGE};
+use crate::instant::Note;
+use crate::service::{ASK_AGAIN, VmRole};
+use crate::vm_path::locked;
+
+/// How long a guest may take to shut down.
+const SHUTDOWN: Duration = Duration::from_secs(120);
+/// How long a list of notes waits for libvirt: `vm show` waits 1.5 s for all of them.
+const FRESH: Duration = Duration::from_millis(700);
+/// The most VMs that one call asks about: an argument has at most 128 KiB.
+const AT_A_TIME: usize = 128;
+
+/// Asks the guest of `vm` to shut down, and waits until it is off.
+pub(super) async fn shut_down(host: &Host, catalog: &Catalog, vm: VmId) -> Result<(), Refusal> {
+    let name = catalog.get(vm)?.domain.name.clone();
+    let mut refused = None;
+    let off = async {
+        loop {
+            let asked = ask(host, vm).await;
+            catalog.invalidate(vm);
+            drop(catalog.poll(host).await);
+            if timeout(ASK_AGAIN, catalog.until_off(vm)).await.is_ok() {
+                return Ok(());
+            }
+            // Only now, and only twice in a row: a guest that ends at that very moment does not answer either.
+            match (refused.take(), asked) {
+                (Some(_), Err(refusal)) => return Err(refusal),
+                (_, asked) => refused = asked.err(),
+            }
+        }
+    };
+    timeout(SHUTDOWN, off).await.unwrap_or_else(|_| {
+        let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
+        Err(Refusal::new(Class::Failed, "vm_does_not_stop", message)
+            .field("vm")
+            .remedy(format!("shut it down from within, or turn it off as a power cut would: `virsh destroy {vm}`")))
+    })
+}
+
+async fn ask(host: &Host, vm: VmId) -> Result<(), Refusal> {
+    let id = vm.to_string();
+    let information = host.virsh.run(ASK, &["dominfo", &id]).await?;
+    // libvirt forgets a transient VM when it stops, and a failover needs it afterwards.
+    if field(&information, "Persistent:") == Some("no") && is_locked(&host.private.join(REPLICAS), vm) {
+        let file =
+            host.xml_file(host.virsh.run(ASK, &["dumpxml", &id, "--inactive", "--security-info"]).await?).await?;
+        host.virsh.run(CHANGE, &["define", &file.path()]).await?;
+    }
+    let shutdown: &[&str] = &["shutdown", &id, "--mode", "agent,acpi"];
+    let commands: &[&[&str]] = match field(&information, "State:") {
+        Some("shut off") => return Ok(()),
+        // Its guest is dead, and its QEMU is kept for a debugger.
+        Some("crashed") => &[&["destroy", &id, "--graceful"]],
+        Some("paused") => &[&["resume", &id], shutdown],
+        Some("pmsuspended") => &[&["dompmwakeup", &id], shutdown],
+        _ => &[shutdown],
+    };
+    Ok(host.virsh.run_all(CHANGE, commands).await.map(drop)?)
+}
+
+/// What keeps this node's own VMs from a planned failover, as it was last found.
+#[derive(Debug, Default)]
+pub(super) struct Obstacles(Mutex<Vec<Note>>);
+
+impl Obstacles {
+    /// Asks libvirt whenever a VM has changed, for as long as the service runs.
+    pub(super) async fn follow(&self, host: &Host, catalog: &Catalog) {
+        let mut changes = catalog.changes();
+        loop {
+            let found = obstacles(host, catalog).await;
+            *locked(&self.0) = found;
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// What libvirt says now, since an operator may have changed a VM just before. If it is slow, what it said last.
+    pub(super) async fn now(&self, host: &Host, catalog: &Catalog) -> Vec<Note> {
+        timeout(FRESH, obstacles(host, catalog)).await.unwrap_or_else(|_| locked(&self.0).clone())
+    }
+}
+
+async fn obstacles(host: &Host, catalog: &Catalog) -> Vec<Note> {
+    let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
+    let own: Vec<(VmId, String)> = own.map(|known| (known.domain.id, known.domain.id.to_string())).collect();
+    let mut notes = Vec::new();
+    for some in own.chunks(AT_A_TIME) {
+        let questions = some.iter().flat_map(|(_, id)| {
+            let id = id.as_str();
+            [
+                vec!["dominfo", id],
+                vec!["domstate", id, "--reason"],
+                vec!["dumpxml", id],
+                vec!["dumpxml", id, "--inactive"],
+            ]
+        });
+        let questions: Vec<Vec<&str>> = questions.collect();
+        let questions: Vec<&[&str]> = questions.iter().map(Vec::as_slice).collect();
+        // A VM that has gone meanwhile has empty answers.
+        let Ok((answers, _)) = host.virsh.each_undiagnosed(ASK, &questions).await else { break };
+        for ((vm, _), answers) in some.iter().zip(answers.chunks(4)) {
+            if let [information, state, live, next] = answers {
+                notes.extend(of_state(*vm, information, state.trim()));
+                notes.extend(of_disks(*vm, live, next));
+            }
+        }
+    }
+    notes
+}
+
+fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
+    let (code, message, remedy) = if field(information, "Persistent:") == Some("no") {
+        (
+            "vm_transient",
+            "the VM is transient: libvirt forgets it when a planned failover shuts it down",
+            format!(
+                "before one, have the program that started it stop managing it, and define it: `virsh dumpxml \
+                 --security-info {vm} | virsh define /dev/stdin`"
+            ),
+        )
+    } else if field(information, "Managed save:") == Some("yes") {
+        (
+            "vm_saved",
+            "the VM is saved: a planned failover would lose what it has in its memory",
+            format!("before one, run `virsh start {vm}`, or discard that memory: `virsh managedsave-remove {vm}`"),
+        )
+    } else if state == "paused (I/O error)" {
+        (
+            "vm_cannot_write",
+            "the VM is paused because it cannot write to a disk: a planned failover cannot shut it down",
+            format!("repair the storage of the disk that `virsh domblkerror {vm}` names, then run `virsh resume {vm}`"),
+        )
+    } else {
+        return None;
+    };
+    Some(Note { vm, code: code.to_owned(), message: message.to_owned(), remedy })
+}
+
+/// The disks of the running VM that it does not have at its next start. The agent finds each by its name, which the
+/// message begins with.
+fn of_disks(vm: VmId, live: &str, next: &str) -> Vec<Note> {
+    let (Ok(live), Ok(next)) = (Domain::parse(live), Domain::parse(next)) else { return Vec::new() };
+    let place = |disk: &super::domain::Disk| (disk.target.clone(), disk.source.clone());
+    let lost = live.disks.iter().filter(|disk| next.disks.iter().all(|next| place(next) != place(disk)));
+    lost.map(|disk| Note {
+        vm,
+        code: "disk_not_defined".to_owned(),
+        message: format!(
+            "disk {} is not in the VM's definition as it is in use: it is gone when a planned failover shuts the VM down",
+            quoted(&disk.target)
+        ),
+        remedy: format!(
+            "before one, enter it as `virsh dumpxml {vm}` shows it with `virsh edit {vm}`, or shut the VM down and \
+             wait for a recovery point without it"
+        ),
+    })
+    .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The other states are in `tests/libvirt/states.rs`: this one takes a guest that writes.
+    #[test]
+    fn a_vm_that_cannot_write_is_not_taken_for_one_that_somebody_has_paused() {
+        let vm = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
+        let code = |state| of_state(vm, "Persistent:     yes\nManaged save:   no\n", state).map(|note| note.code);
+        assert_eq!((code("paused (I/O error)").as_deref(), code("paused (user)")), (Some("vm_cannot_write"), None));
+    }
+}

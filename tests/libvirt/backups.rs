@@ -1,0 +1,73 @@
+//! Landfall is in nobody's way between its cycles, and leaves alone what is another program's.
+
+use landfall_kit::process::eventually;
+
+use crate::job::Job;
+use crate::life::small_vm;
+use crate::machine::{image, path};
+use crate::site;
+use crate::stage::{LONG, MAIL, clusters, paused, replicated};
+
+#[test]
+fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
+    let test = "another program's backups go on and libvirt keeps no checkpoint of ours";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let host = &site.hosts()[0];
+    if site::outcome(host.command("virtnbdbackup").arg("--version")).is_err() {
+        return landfall_kit::say_skipped(test, "it needs virtnbdbackup");
+    }
+    let (machine, mut oracle) = small_vm(&site, host);
+    let (disk, checkpoints) = (machine.folder.join("vda.qcow2"), || host.virsh(&["checkpoint-list", MAIL, "--name"]));
+
+    // What version 0.1.0 leaves: checkpoints, and a mark without layers.
+    ["landfall-p1-1", "landfall-p1-2"].iter().for_each(|name| machine.mark(&["vda"], name));
+    let marks = format!("<marks><mark content='{}' checkpoint='landfall-p1-2' disks='vda'/></marks>", "01".repeat(32));
+    host.virsh(&["metadata", MAIL, "urn:landfall:marks", "--key", "landfall-marks", "--set", &marks, "--config"]);
+    host.virsh(&["destroy", MAIL]);
+    let (r, p) = clusters(&site);
+    eventually(LONG, "the old checkpoints to go", || checkpoints().is_empty());
+    machine.start();
+    replicated(&r, &p);
+
+    let (p1, backups) = (p.first(), site.shared("backups"));
+    let read_whole = p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
+    for level in ["full", "inc", "inc"] {
+        oracle.write(&machine, "vda");
+        oracle.arrives(&r, "a backup");
+        oracle.write(&machine, "vda");
+        let words =
+            ["-U", "qemu:///system", "-d", MAIL, "-l", level, "-o", path(&backups), "-S", path(&machine.folder)];
+        paused(p1, host, || host.run("virtnbdbackup", &words));
+    }
+    oracle.arrives(&r, "the backups");
+    assert_eq!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"], read_whole, "the changes were known throughout");
+    let restored = site.shared("restored");
+    host.run("virtnbdrestore", &["-U", "qemu:///system", "-i", path(&backups), "-o", path(&restored)]);
+    image(&["compare", "-U", path(&restored.join("vda.qcow2")), path(&disk)]);
+    assert!(backups.read_dir().unwrap().flatten().any(|file| path(&file.path()).ends_with("inc.virtnbdbackup.2.data")));
+
+    // As a transient VM, which loses its marks whenever it stops.
+    let definition = paused(p1, host, || {
+        assert_eq!(checkpoints(), "virtnbdbackup.0\nvirtnbdbackup.1\nvirtnbdbackup.2");
+        machine.try_begin(&Job::of(&["vda"]).since("virtnbdbackup.0")).map(|_| machine.end()).unwrap();
+        checkpoints().lines().for_each(|name| _ = host.virsh(&["checkpoint-delete", MAIL, name, "--metadata"]));
+        host.virsh(&["destroy", MAIL]);
+        host.virsh(&["undefine", MAIL]);
+        let definition = machine.folder.join("domain.xml");
+        host.virsh(&["create", path(&definition), "--paused"]);
+        definition
+    });
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a start without marks");
+    paused(p1, host, || {
+        let marks = host.virsh(&["metadata", MAIL, "urn:landfall:marks"]);
+        host.virsh(&["destroy", MAIL]);
+        let stored = image(&["info", path(&disk)]);
+        let names: Vec<&str> = stored.lines().filter_map(|line| line.trim().strip_prefix("name: ")).collect();
+        let unmarked = names.iter().filter(|name| !marks.contains(&format!("\"{name}\"")));
+        let mut unmarked: Vec<&str> = unmarked.copied().collect();
+        unmarked.sort_unstable();
+        assert_eq!(unmarked, ["virtnbdbackup.0", "virtnbdbackup.1", "virtnbdbackup.2"], "{marks}");
+        host.virsh(&["create", path(&definition), "--paused"]);
+    });
+}

@@ -1,0 +1,331 @@
+//! Whatever is done to a VM and its images between two cycles, the next recovery point equals its disks. The disks are
+//! read by `qemu-img`, which knows nothing of bitmaps.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::rounds;
+use landfall_kit::sim::SeededRandom;
+use serde_json::Value;
+
+use crate::job::Job;
+use crate::machine::{Disk, Machine, image, path, xml};
+use crate::oracle::exported;
+use crate::site;
+use crate::site::outcome;
+use crate::stage::{LONG, MAIL, clusters, paused, replicated};
+use Step::*;
+
+/// What is done, to the VM or to one of its disks. A step starts or stops the VM if it needs that.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Write,
+    Zero,
+    Discard,
+    Start,
+    Stop,
+    Kill,
+    Save,
+    /// External, whether the VM runs or not.
+    Snapshot,
+    /// The top image is thrown away.
+    Revert,
+    InternalSnapshot,
+    InternalRevert,
+    /// By libvirt if the VM runs, else by `qemu-img`.
+    Commit,
+    /// The backing files are merged into the top image: likewise.
+    Flatten,
+    Copy,
+    ShallowCopy,
+    Grow,
+    Attach,
+    Detach,
+    /// The two disks exchange their images.
+    Swap,
+    /// Another program's, with a bitmap of its own.
+    Backup,
+    /// The top image is copied aside, and copied back over itself.
+    SetAside,
+    Restore,
+}
+
+#[rustfmt::skip]
+const STEPS: [Step; 28] = [
+    Write, Write, Write, Write, Write, Zero, Discard, Start, Stop, Stop, Kill, Save, Snapshot, Snapshot, Revert,
+    InternalSnapshot, InternalRevert, Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore,
+];
+
+/// Histories in which a bitmap is there and misses writes, or in which it must be trusted (`true`); a cycle follows each.
+const KNOWN: [(&[Step], bool); 12] = [
+    (&[Write, Snapshot, Write, Stop], false),
+    (&[Write, Commit, Write], false),
+    (&[Write, Snapshot, Discard], true),
+    (&[Write, Commit, Write], true),
+    (&[Write, Snapshot, Write, Flatten], false),
+    (&[Snapshot], true),
+    (&[Write, Snapshot, Write, Flatten, Commit], false),
+    (&[SetAside, Write, Stop], true),
+    (&[Restore, Start], false),
+    (&[Write, Save, Start], true),
+    (&[Write, Attach], false),
+    (&[Swap], false),
+];
+
+struct History<'a> {
+    machine: Machine<'a>,
+    random: SeededRandom,
+    files: u32,
+    /// The image of `vdb` while that is detached.
+    detached: Option<PathBuf>,
+    /// The copy of an image, and where it belongs.
+    aside: Option<(PathBuf, PathBuf)>,
+}
+
+fn info(file: &Path) -> Value {
+    serde_json::from_str(&image(&["info", "-U", "--output=json", path(file)])).unwrap()
+}
+
+fn backing(file: &Path) -> Option<PathBuf> {
+    info(file)["full-backing-filename"].as_str().map(PathBuf::from)
+}
+
+fn size(file: &Path) -> u64 {
+    info(file)["virtual-size"].as_u64().unwrap()
+}
+
+fn try_image(arguments: &[&str]) -> Result<String, String> {
+    outcome(Command::new("qemu-img").args(arguments))
+}
+
+impl History<'_> {
+    fn below(&self, bound: u64) -> u64 {
+        u64::from_le_bytes(self.random.bytes()) % bound
+    }
+
+    fn virsh(&self, verb: &str, more: &[&str]) -> Result<String, String> {
+        self.machine.host.try_virsh(&[&[verb, MAIL], more].concat())
+    }
+
+    fn runs(&self) -> bool {
+        self.virsh("domid", &[]).unwrap() != "-"
+    }
+
+    fn disks(&self) -> BTreeMap<String, PathBuf> {
+        let listed = self.virsh("domblklist", &[]).unwrap();
+        let rows = listed.lines().filter_map(|line| line.trim().split_once(' '));
+        rows.map(|(target, file)| (target.to_owned(), file.trim().into())).collect()
+    }
+
+    fn file(&mut self) -> PathBuf {
+        self.files += 1;
+        self.machine.folder.join(format!("{}.qcow2", self.files))
+    }
+
+    /// Has the VM run. One that was restored takes its images back only when it is resumed.
+    fn up(&self) {
+        if !self.runs() {
+            self.machine.start();
+        }
+        if self.virsh("domstate", &["--reason"]).unwrap() != "paused (user)" {
+            self.virsh("resume", &[]).and_then(|_| self.virsh("suspend", &[])).unwrap();
+        }
+    }
+
+    /// Has the VM off, so that its images can be changed.
+    fn down(&self) {
+        if self.runs() {
+            self.virsh("destroy", &["--graceful"]).unwrap();
+        }
+        self.virsh("managedsave-remove", &[]).unwrap();
+    }
+
+    /// Gives the VM these images, as an operator would with `virsh edit`: its metadata stays.
+    fn define(&self, disks: &BTreeMap<String, PathBuf>) -> Result<String, String> {
+        let before = self.virsh("dumpxml", &["--inactive"]).unwrap_or_default();
+        let kept =
+            before.find("<metadata>").zip(before.find("</metadata>")).map_or("", |(from, to)| &before[from..to + 11]);
+        let disks: Vec<Disk<'_>> = disks.iter().map(|(target, file)| Disk::of(target, file)).collect();
+        let xml = xml(MAIL, &disks, "").replace("type='qcow2'", "type='qcow2' discard='unmap'");
+        let file = self.machine.file("domain.xml", &xml.replace("<memory", &format!("{kept}<memory")));
+        self.machine.host.try_virsh(&["define", path(&file)])
+    }
+
+    /// Gives one disk another image of its size: a disk that shrinks is not replicated.
+    fn replace(&self, target: &str, file: PathBuf) -> Result<String, String> {
+        let mut disks = self.disks();
+        let before = disks.insert(target.to_owned(), file).unwrap();
+        if size(&before) == size(&disks[target]) { self.define(&disks) } else { Err("another size".to_owned()) }
+    }
+
+    fn io(&self, target: &str, command: &str) -> Result<String, String> {
+        let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == "vdb"));
+        let [command, flush] = [command, "flush"].map(|command| format!("qemu-io -d {device} \"{command}\""));
+        self.virsh("qemu-monitor-command", &["--hmp", &command])?;
+        self.virsh("qemu-monitor-command", &["--hmp", &flush])
+    }
+
+    /// Takes a step; an error where libvirt or QEMU refuse it, or where it makes no sense now.
+    fn take(&mut self, step: Step, target: &str) -> Result<String, String> {
+        match step {
+            Write | Zero | Discard | Kill | Save | Copy | ShallowCopy | Backup => self.up(),
+            Stop | Revert | Detach | Swap | SetAside | Restore => self.down(),
+            Start => {}
+            _ if self.runs() => self.up(),
+            _ => self.down(),
+        }
+        let (top, new) = (self.disks()[target].clone(), self.file());
+        let place = format!("{} {}", self.below(size(&top) / 4096 - 64) * 4096, (1 + self.below(64)) * 4096);
+        match step {
+            Write => self.io(target, &format!("write -P {} {place}", 1 + self.below(255))),
+            Zero => self.io(target, &format!("write -z -u {place}")),
+            Discard => self.io(target, &format!("discard {place}")),
+            Start => self.virsh("start", &["--paused"]),
+            Stop => Ok(String::new()),
+            Kill => Ok(self.machine.host.kill_qemu(MAIL)).map(|()| String::new()),
+            Save => self.virsh("managedsave", &[]),
+            InternalSnapshot => self.virsh("snapshot-create-as", &[&format!("s{}", self.files)]),
+            InternalRevert => self.virsh("snapshot-revert", &["--current", "--force"]),
+            Backup => {
+                let name = format!("theirs-{}", self.files);
+                self.machine.try_begin(&Job::of(&[target]).mark(&name))?;
+                self.machine.end();
+                self.virsh("checkpoint-delete", &[&name, "--metadata"])
+            }
+            Grow if self.runs() => self.virsh("blockresize", &[target, &format!("{}B", size(&top) + (1 << 18))]),
+            Grow => try_image(&["resize", path(&top), "+256k"]),
+            _ => self.change_images(step, target, top, new),
+        }
+    }
+
+    fn change_images(&mut self, step: Step, target: &str, top: PathBuf, new: PathBuf) -> Result<String, String> {
+        let (mut disks, base) = (self.disks(), backing(&top).ok_or("no backing file"));
+        let copy =
+            [target, "--dest", path(&new), "--format", "qcow2", "--transient-job", "--wait", "--pivot", "--shallow"];
+        match step {
+            Snapshot => {
+                let spec = |disk: &String| match disk == target {
+                    true => format!("--diskspec={disk},file={}", new.display()),
+                    false => format!("--diskspec={disk},snapshot=no"),
+                };
+                let specs: Vec<String> = disks.keys().map(spec).collect();
+                let words = ["--disk-only", "--no-metadata"].into_iter().chain(specs.iter().map(String::as_str));
+                self.virsh("snapshot-create-as", &words.collect::<Vec<_>>())
+            }
+            Revert => self.replace(target, base?),
+            Commit if self.runs() => self.virsh("blockcommit", &[target, "--active", "--shallow", "--pivot", "--wait"]),
+            Commit => try_image(&["commit", path(&top)]).and_then(|_| self.replace(target, base?)),
+            Flatten if self.runs() => match backing(&base?) {
+                Some(lowest) => self.virsh("blockpull", &[target, "--wait", "--base", path(&lowest)]),
+                None => self.virsh("blockpull", &[target, "--wait"]),
+            },
+            Flatten => {
+                try_image(&["convert", "--bitmaps", "-O", "qcow2", path(&top), path(&new)])?;
+                fs::rename(new, &top).unwrap();
+                self.replace(target, top)
+            }
+            Copy => self.virsh("blockcopy", &copy[..8]),
+            ShallowCopy => self.virsh("blockcopy", &copy),
+            Attach if !disks.contains_key("vdb") => {
+                let file = self.detached.take().unwrap_or_else(|| self.machine.image("vdb", &size(&top).to_string()));
+                let more = [path(&file), "vdb", "--subdriver", "qcow2", "--persistent"];
+                self.virsh("attach-disk", &more)
+            }
+            Detach if disks.contains_key("vdb") => {
+                self.detached = disks.remove("vdb");
+                self.define(&disks)
+            }
+            Swap if disks.len() == 2 && size(&disks["vda"]) == size(&disks["vdb"]) => {
+                self.define(&disks.keys().cloned().zip(disks.values().rev().cloned()).collect())
+            }
+            SetAside => {
+                fs::copy(&top, &new).unwrap();
+                self.aside = Some((new, top));
+                Ok(String::new())
+            }
+            Restore => {
+                let fits = |(copy, of): &mut (PathBuf, PathBuf)| {
+                    disks.values().any(|top| top == of) && size(copy) == size(of) && backing(copy) == backing(of)
+                };
+                let (copy, of) = self.aside.take_if(fits).ok_or("no copy")?;
+                fs::copy(copy, of).map(|_| String::new()).map_err(|error| error.to_string())
+            }
+            _ => Err("not with these disks".to_owned()),
+        }
+    }
+
+    fn content(&self) -> BTreeMap<String, blake3::Hash> {
+        let raw = self.machine.folder.join("content.raw");
+        let is_active = self.virsh("domstate", &["--reason"]).unwrap() == "paused (user)";
+        let hash = |(target, file): (String, PathBuf)| {
+            // QEMU keeps the tables of what it has pulled in its memory.
+            if is_active {
+                self.io(&target, "flush").unwrap();
+            }
+            image(&["convert", "-U", "-f", "qcow2", "-O", "raw", path(&file), path(&raw)]);
+            (target, blake3::hash(&fs::read(&raw).unwrap()))
+        };
+        self.disks().into_iter().map(hash).collect()
+    }
+
+    /// Does `steps` between two cycles, and checks each point that follows until one has all disks.
+    fn between_cycles(&mut self, (r, p): (&Cluster, &Cluster), steps: impl FnOnce(&mut Self)) {
+        let points = || -> Vec<u64> {
+            let listed = r.first().cli(["point", "list", MAIL]);
+            listed.as_array().unwrap().iter().filter_map(|point| point["point"].as_u64()).collect()
+        };
+        let (before, mut checked) = paused(p.first(), self.machine.host, || {
+            let before = self.content();
+            steps(self);
+            (before, points().into_iter().max().unwrap())
+        });
+        let (now, in_flight) = (self.content(), checked + 1);
+        eventually(LONG, "a point with all disks", || {
+            let shown = || p.first().cli(["vm", "show", MAIL])["health_details"].to_string();
+            let point = points().into_iter().find(|point| *point > checked).ok_or_else(shown)?;
+            let found = exported(r, point)?;
+            checked = point;
+            if point == in_flight && found == before {
+                return Err("a point from before".to_owned());
+            }
+            for (disk, hash) in &found {
+                assert_eq!(Some(hash), now.get(disk), "{disk} of point {point} is not what the VM has");
+            }
+            if found == now { Ok(()) } else { Err(format!("point {point} lacks a disk")) }
+        });
+    }
+}
+
+/// `LANDFALL_SEED` chooses another random history.
+#[test]
+fn after_any_history_the_next_point_equals_the_disks() {
+    let Some(site) = site("after any history the next point equals the disks", &["p1", "r1"]) else { return };
+    let seed = std::env::var("LANDFALL_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let (machine, (r, p)) = (Machine::at(&site, &site.hosts()[0], MAIL), clusters(&site));
+    let mut history = History { machine, random: SeededRandom::new(seed), files: 0, detached: None, aside: None };
+    history.define(&[("vda".to_owned(), history.machine.image("vda", "4M"))].into()).unwrap();
+    history.up();
+    history.io("vda", "write -P 1 0 4M").unwrap();
+    replicated(&r, &p);
+    let read_whole = || p.first().cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
+    for (steps, is_tracked) in KNOWN {
+        println!("{steps:?}");
+        let before = read_whole();
+        history
+            .between_cycles((&r, &p), |history| steps.iter().for_each(|step| _ = history.take(*step, "vda").unwrap()));
+        assert!(!is_tracked || read_whole() == before, "the changes of {steps:?} are known");
+    }
+    for round in 0..rounds(3, 200) {
+        println!("seed {seed}, round {round}");
+        history.between_cycles((&r, &p), |history| {
+            for _ in 0..=history.below(6) {
+                let (step, disks) = (STEPS[history.below(STEPS.len() as u64) as usize], history.disks());
+                let target = disks.keys().nth(history.below(disks.len() as u64) as usize).unwrap();
+                println!("  {step:?} {target}: {:?}", history.take(step, target).map(drop));
+            }
+        });
+    }
+}
