@@ -222,9 +222,14 @@ impl Membership {
         membership.act(&node, handover::run(node.clone(), replicas.clone()));
         membership.act(&node, receiver.reconcile_held());
         membership.act(&node, leftovers::run(node.clone(), replicas));
-        membership.run(serve::accept(node.calls.endpoint(Alpn::Control).clone(), services.clone()));
-        membership.run(serve::accept(node.calls.endpoint(Alpn::Data).clone(), services));
+        membership.listen(&node, &services);
         Ok(membership)
+    }
+
+    fn listen(&self, node: &Node, services: &Arc<Services>) {
+        for alpn in [Alpn::Control, Alpn::Data] {
+            self.run(serve::accept(node.calls.endpoint(alpn).clone(), Arc::clone(services)));
+        }
     }
 
     /// Runs what belongs to owning the CAP, and to standing for it.

@@ -185,12 +185,11 @@ fn no_replica(vm: VmId) -> Refusal {
         .remedy("run the command in the replica's cluster")
 }
 
-/// Looks at everything that a verb depends on.
-async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
-    let state = control.node.state();
+/// A plan with nothing in it yet.
+fn blank(state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
     let plan = FailoverPlan {
         uuid: vm,
-        name: committed_names(&state).get(&vm).cloned().unwrap_or_default(),
+        name: committed_names(state).get(&vm).cloned().unwrap_or_default(),
         action: request.action,
         point: None,
         taken_at: None,
@@ -205,8 +204,13 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         blockers: Vec::new(),
     };
     let (chosen, loss, keep) = (None, Loss::default(), request.keep);
-    let mut prepared =
-        Prepared { plan, blockers: Vec::new(), chosen, loss, if_died: None, to_prove: None, keep, decided: None };
+    Prepared { plan, blockers: Vec::new(), chosen, loss, if_died: None, to_prove: None, keep, decided: None }
+}
+
+/// Looks at everything that a verb depends on.
+async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
+    let state = control.node.state();
+    let mut prepared = blank(&state, vm, request);
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
         let remedy = "give --point only for a test or an unplanned failover";

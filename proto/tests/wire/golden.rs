@@ -426,8 +426,7 @@ fn commands() -> Vec<Command> {
     ];
     commands.extend(ca_commands());
     commands.push(Command::HalfEnded { vm: vm_id, cap: cap(), at: Position::new(3, 71) });
-    commands.extend(second_level());
-    commands.extend(fourth_level());
+    commands.extend(second_level().into_iter().chain(fourth_level()));
     commands
 }
 

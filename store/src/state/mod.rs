@@ -47,6 +47,7 @@ pub use authorization::Permit;
 pub use ca::{CaState, ROTATION_MOST, Rotation};
 pub use farewell::Farewell;
 pub use pause::check_start;
+use primary::EnableRequest;
 pub use promotion::{FILLED_BY, KEEP_OR_CANCEL};
 pub use recovery::{GivenUp, Survivor};
 use replica::PlaceRequest;
@@ -216,14 +217,11 @@ impl State {
             Command::Relist(list) => self.relist(entry, list),
             Command::Unpair(cap) => self.unpair(cap),
             Command::Place { vm, primary, holder, frequency, recovery_points, instead_of, lineage, allocated } => {
-                let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, *lineage);
-                let wish = PlaceRequest { vm, primary, frequency, recovery_points, lineage, allocated: allocated.0 };
-                self.place(entry, &wish, *holder, *instead_of)
+                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
+                self.place(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
             }
             Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage } => {
-                let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, *lineage);
-                let wish = PlaceRequest { vm, primary, frequency, recovery_points, lineage, allocated: None };
-                self.take_replica_over(entry, &wish)
+                self.take_replica_over(entry, &PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage))
             }
             Command::Respecify { vm, primary } => self.respecify(vm, primary),
             Command::Copy { vm, epoch, to } => self.copy(entry, *vm, *epoch, *to),
@@ -238,8 +236,7 @@ impl State {
             Command::Enable { vm, to, frequency, recovery_points, starts_at, limit, excluded, formats } => {
                 let (frequency, recovery_points, starts_at) = (*frequency, *recovery_points, *starts_at);
                 let (limit, formats) = (limit.as_ref(), &formats.0);
-                let request =
-                    primary::EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats };
+                let request = EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats };
                 self.enable(entry, to, request)
             }
             Command::Measured { form: _, vm, epoch, bytes } => self.measured(*vm, *epoch, *bytes),

@@ -26,6 +26,19 @@ pub(super) struct PlaceRequest<'a> {
     pub(super) allocated: Option<u64>,
 }
 
+impl<'a> PlaceRequest<'a> {
+    /// One that does not say what the primary's images take.
+    pub(super) fn new(
+        vm: &'a VmSpec,
+        primary: &'a Fqdn,
+        frequency: Frequency,
+        recovery_points: u8,
+        lineage: Option<PromotionId>,
+    ) -> Self {
+        Self { vm, primary, frequency, recovery_points, lineage, allocated: None }
+    }
+}
+
 /// A replica as `holder` gets it at this entry: with nothing in it yet. `often` is the interval of its change sets and how
 /// many older points are kept.
 pub(super) fn first_assignment(
