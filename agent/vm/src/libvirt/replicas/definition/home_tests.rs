@@ -69,7 +69,10 @@ fn the_owners_changes_come_home_as_far_as_the_list_allows_them() {
     let mut case = home(PRIMARY, machine);
     case.wanted.disks.insert("vdc".to_owned(), case.wanted.disks["vda"].clone());
     let derived = case.derive();
-    assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "disk vdc", "genid", "iothreads", "memory"]);
+    // The adapter's elements are in another order.
+    let adapter = "interface 52:54:00:aa:bb:01";
+    assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "disk vdc", "genid", adapter, "iothreads", "memory"]);
+    assert!(derived.xml.contains("<source bridge='br0'/>"));
     assert!(!derived.xml.contains("away") && derived.xml.matches("bus='0x0a'").count() == 1, "{}", derived.xml);
     assert_eq!(Case::codes(&derived.notes), ["change_left_out", "disk_stayed"]);
 }
