@@ -66,7 +66,8 @@ impl Failover {
     pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
-        let Some(replica) = replica.filter(|_| !state.promotions.contains(&vm)) else { return self.figures(vm) };
+        let at_rest = !state.promotions.contains(&vm) && !state.returns.contains(&vm);
+        let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
         // Why a test does not start.
         let of_test = lock(&self.figures).get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
         if of_test.is_some() && state.tests.contains(&vm) {

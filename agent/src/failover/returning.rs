@@ -93,7 +93,7 @@ impl Failover {
         if self.node.state().level < Level(2) || replica.allocated.0.is_some() {
             return Ok(());
         }
-        let (vm, epoch, disks) = (replica.vm.id, replica.epoch, replica.vm.disks.clone());
+        let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
         let held = move |disk: &DiskSpec| Ok(allocated(image_of(&images, disk)?).unwrap_or(disk.bytes));
         let bytes = blocking(move || disks.iter().map(held).sum()).await?;
         self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
@@ -111,7 +111,7 @@ impl Failover {
         let cluster = cluster.ok_or_else(|| Refusal::not_found("cluster", "of this node"))?;
         // This cluster itself was the sender of what is on its disks.
         let epochs = Epochs { assignment: replica.epoch, cluster, sender: SenderEpoch(replica.epoch.0) };
-        let (disks, points) = (replica.vm.disks.clone(), replica.recovery_points);
+        let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
         blocking(move || {
@@ -133,6 +133,18 @@ impl Failover {
         })
         .await
     }
+}
+
+/// The replica's disks as far as the old copy has them. The others are sent like a disk that was added or has grown:
+/// one that was attached to the running VM only is gone after a power cut.
+fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
+    let old = |disk: &DiskSpec| {
+        let image = images.iter().find(|image| image.target == disk.target)?;
+        Some(DiskSpec { target: disk.target.clone(), bytes: disk.bytes.min(image.bytes) })
+    };
+    let found: Vec<DiskSpec> = replica.vm.disks.iter().filter_map(old).collect();
+    // Without any there is no point to build upon, and the first missing one is named.
+    if found.is_empty() { replica.vm.disks.clone() } else { found }
 }
 
 /// When the last of those `images` that are files was written. Blocks.

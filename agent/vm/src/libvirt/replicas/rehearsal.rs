@@ -68,7 +68,7 @@ impl Replicas {
         // Such a note must go as soon as the operator has given this node the network or the firmware.
         let awaits_remedy =
             notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out"));
-        self.set_notes(vm, notes.into_iter().map(later).collect()).await?;
+        self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
         let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
         if refusal.is_none() && !awaits_remedy {
             self.rehearsed().insert(vm, Rehearsed { folder, content, terms: terms.clone(), at: Instant::now() });
