@@ -188,7 +188,7 @@ impl Verb {
             ControlRequest::ResetStatistics(_) => Self::ResetStatistics,
             ControlRequest::Clock => Self::Clock,
             ControlRequest::HandOff { .. } => Self::HandOff,
-            ControlRequest::Runs(_) => Self::Runs,
+            ControlRequest::Runs(_) | ControlRequest::Rehearsal(..) => Self::Runs,
             ControlRequest::Run(_) => Self::Run,
             ControlRequest::ReachBack => Self::ReachBack,
             ControlRequest::Seed { .. } => Self::Seed,
@@ -244,6 +244,7 @@ pub fn vm_between(request: &ControlRequest) -> Option<VmId> {
         | ControlRequest::Resumed(vm)
         | ControlRequest::HandOff { vm, .. }
         | ControlRequest::Runs(vm)
+        | ControlRequest::Rehearsal(_, vm)
         | ControlRequest::Return { vm, .. }
         | ControlRequest::Branch { vm, .. }
         | ControlRequest::Branches(vm)

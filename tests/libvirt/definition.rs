@@ -83,6 +83,10 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     machine.file("ignition", "{}");
     doctor(p1, "opt/a/b", false);
     doctor(r1, &format!("landfall authorization add {P_CAP} --trusted"), true);
+    for (node, verb) in [(p1, "planned"), (r1, "unplanned")] {
+        let warnings = node.call(["failover", verb, MAIL, "--dry-run"]).stdout;
+        assert!(warnings.contains("no network 'office'") && warnings.contains("devices/channel"), "{warnings}");
+    }
 
     // A test has a disk that only the running VM has, and says why it does not start.
     home.virsh(&["attach-disk", MAIL, path(&machine.image("vdb", "4M")), "vdb", "--subdriver", "qcow2"]);

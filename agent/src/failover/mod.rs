@@ -12,6 +12,7 @@
 //! - `departing`: the node that sends a VM stops it, releases it and offers it to the other cluster;
 //! - `kept`: the other copies list what a completed failover has left;
 //! - `obstacles`: every node looks for what keeps a replica from running there, on quiet days too;
+//! - `rehearsal`: what a failover would change in a VM, for the plans of both sites;
 //! - `terms`: how much of a VM's definition counts at this site;
 //! - `hand_off`: any node of the replica's cluster answers that offer by commit;
 //! - `there`: whether the VM runs at the other cluster, or could;
@@ -48,6 +49,7 @@ mod locks;
 mod network;
 mod obstacles;
 mod old_tests;
+pub mod rehearsal;
 mod returning;
 mod reversing;
 pub mod rights;

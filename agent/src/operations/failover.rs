@@ -19,7 +19,7 @@ use super::network;
 use super::planned;
 use crate::decide::failover::loss;
 use crate::decide::night;
-use crate::failover::hand_off;
+use crate::failover::{hand_off, rehearsal};
 use crate::node::parts::Parts;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
@@ -224,6 +224,9 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
             let Prepared { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
             planned::prepare_there(&control.node, &state, vm, plan, blockers).await;
+            if request.dry_run && blockers.is_empty() {
+                plan.warnings.extend(rehearsal::there(&control.node, &state, vm).await);
+            }
         }
         FailoverAction::Reverse => {
             super::resolving::prepare_reverse(control, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
@@ -273,6 +276,9 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
     prepared.plan.warnings.extend(warnings);
     prepared.blockers.extend(at_rest(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
+        if request.dry_run {
+            prepared.plan.warnings.extend(rehearsal::here(&control.node, state, replica).await);
+        }
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
     match hand_off::holder_of(control, state, replica).await {

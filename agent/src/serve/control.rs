@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::cap_address;
 use crate::decide::proposing;
-use crate::failover::{hand_off, rights, sibling};
+use crate::failover::{hand_off, rehearsal, rights, sibling};
 use crate::membership::peers;
 use crate::membership::readdressing;
 use crate::membership::renewal;
@@ -73,6 +73,7 @@ impl Parts {
                     hand_off::answer(self, cap, asked).await
                 }
                 ControlRequest::Runs(vm) => hand_off::runs(self, cap, vm).await,
+                ControlRequest::Rehearsal(_, vm) => rehearsal::answer(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
                     sibling::retain_replica(self, cap, sibling::ReturnRequest { vm, back, parent, check }).await
                 }
@@ -118,6 +119,7 @@ impl Parts {
             | ControlRequest::Members(_)
             | ControlRequest::HandOff { .. }
             | ControlRequest::Runs(_)
+            | ControlRequest::Rehearsal(..)
             | ControlRequest::ReachBack
             | ControlRequest::Return { .. }
             | ControlRequest::Branch { .. }

@@ -236,6 +236,8 @@ pub enum ControlRequest {
     Power(Form<3>, VmId, bool),
     /// When did this peer last send you anything?
     Heard(Form<4>, crate::id::Fqdn),
+    /// What would a failover to you change in this VM of mine? Answered as `Notes` is.
+    Rehearsal(Form<4>, VmId),
 }
 
 /// What the primary's cluster wants of the replica's.

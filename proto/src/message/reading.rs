@@ -89,7 +89,6 @@ impl Note {
             "untrusted_definition",
             "boot_files",
             "definition_differs",
-            "adapter_own_tap",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -694,6 +694,7 @@ fn control_requests() {
         ControlRequest::Notes(Form, Some(vm())),
         ControlRequest::Power(Form, vm(), true),
         ControlRequest::Heard(Form, cap()),
+        ControlRequest::Rehearsal(Form, vm()),
         ControlRequest::Index(Form, vm(), IndexRequest::Roots(Root([1; 32]))),
         ControlRequest::Index(
             Form,
