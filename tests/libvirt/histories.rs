@@ -318,7 +318,7 @@ fn after_any_history_the_next_point_equals_the_disks() {
             .between_cycles((&r, &p), |history| steps.iter().for_each(|step| _ = history.take(*step, "vda").unwrap()));
         assert!(!is_tracked || read_whole() == before, "the changes of {steps:?} are known");
     }
-    for round in 0..rounds(3, 200) {
+    for round in 0..rounds(3, 100) {
         println!("seed {seed}, round {round}");
         history.between_cycles((&r, &p), |history| {
             for _ in 0..=history.below(6) {

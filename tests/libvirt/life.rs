@@ -106,7 +106,7 @@ fn points_go_on_through_snapshots_backups_and_a_power_cut_and_tracking_ends_with
 
     p1.cli(["vm", "disable", MAIL]);
     eventually(LONG, "the marks to go", || !host.virsh(&["dumpxml", MAIL]).contains("landfall:marks"));
-    assert_eq!(host.virsh(&["checkpoint-list", MAIL, "--name"]), "theirs");
+    eventually(LONG, "only their checkpoint to stay", || host.virsh(&["checkpoint-list", MAIL, "--name"]) == "theirs");
     host.virsh(&["destroy", MAIL]);
     let left = image(&["info", path(&machine.folder.join("vda.qcow2"))]);
     assert!(!left.contains("name: landfall-"), "{left}");

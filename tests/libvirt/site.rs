@@ -215,12 +215,16 @@ impl Host {
         self.signal("HUP", &daemon.to_string());
     }
 
-    /// Kills the QEMU of a VM, as a crash or a power cut would.
+    /// Kills the QEMU of a VM, as a crash or a power cut would, unless that has just ended.
     pub fn kill_qemu(&self, vm: &str) {
-        let process =
-            fs::read_to_string(self.folder.join(format!("run/libvirt/qemu/{vm}.pid"))).expect("a VM that runs");
-        self.signal("KILL", process.trim());
-        eventually(Duration::from_secs(20), &format!("{vm} to be off"), || self.virsh(&["domstate", vm]) == "shut off");
+        let (run, file) = (self.virsh(&["domid", vm]), self.folder.join(format!("run/libvirt/qemu/{vm}.pid")));
+        if let Ok(process) = fs::read_to_string(file) {
+            outcome(Command::new("/bin/sh").args(["-c", "kill -s KILL \"$0\"", process.trim()])).ok();
+        }
+        // Not until it is off: a failover starts its VM again. libvirt may first wait 30 s for a job that has the VM.
+        eventually(START_MAX, &format!("the run {run} of {vm} to end"), || {
+            run == "-" || self.try_virsh(&["domid", vm]).as_ref() != Ok(&run)
+        });
     }
 
     /// By the shell, which has `kill` on every machine.

@@ -242,22 +242,20 @@ pub(super) fn is_unfrozen(failure: &Failure) -> bool {
     )
 }
 
-/// The socket and the scratch files of the backup job that `vm` has now.
-async fn job(virsh: &Virsh, vm: VmId) -> Result<Option<(String, Vec<PathBuf>)>, Failure> {
-    let job = match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
-        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => return Ok(None),
-        job => job?,
-    };
-    Ok(Document::parse(&job).ok().and_then(|job| {
-        let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
-        let files = job.descendants().filter(|node| node.has_tag_name("scratch"));
-        Some((socket.to_owned(), files.filter_map(|node| node.attribute("file")).map(PathBuf::from).collect()))
-    }))
+/// The name of the socket and the scratch files of a backup job.
+fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
+    let job = Document::parse(job).ok()?;
+    let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
+    let files = job.descendants().filter(|node| node.has_tag_name("scratch")).filter_map(|node| node.attribute("file"));
+    Some((socket.to_owned(), files.map(PathBuf::from).collect()))
 }
 
 /// The name of the socket on which a job of `vm` serves disks now.
 pub(super) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Option<String>, Failure> {
-    Ok(job(virsh, vm).await?.map(|(socket, _)| socket))
+    match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
+        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
+        job => Ok(parts(&job?).map(|(socket, _)| socket)),
+    }
 }
 
 /// Ends the job of `vm` that serves disks on `socket`, if that is there, and withdraws the checkpoints.
@@ -276,21 +274,28 @@ pub(super) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(),
 /// an earlier service has left. Gives the scratch files of the jobs that go on all the same.
 pub(super) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
     let mut used = Vec::new();
-    // A VM whose disks are all raw has a job without a checkpoint.
-    let lists: [&[&str]; 2] = [&["list", "--uuid"], &["list", "--inactive", "--with-checkpoint", "--uuid"]];
-    for vm in virsh.run_all(ASK, &lists).await?.split_whitespace().filter_map(|id| id.parse::<VmId>().ok()) {
+    for vm in listed(virsh, &["list", "--uuid"]).await? {
         // Without a diagnosis, since nearly no VM has a job.
-        let asked = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await;
-        let open = if matches!(asked, Ok((_, None))) { job(virsh, vm).await.ok().flatten() } else { None };
-        let ended = match open.filter(|(socket, _)| socket.starts_with(SOCKET)) {
-            Some((socket, files)) => end_job(virsh, vm, &socket).await.inspect_err(|_| used.extend(files)),
-            None => withdraw(virsh, vm, "").await,
+        let Ok((job, None)) = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await else {
+            continue;
         };
-        if let Err(failure) = ended {
-            tracing::warn!(%vm, %failure, "what an earlier service has left of a job is not removed");
+        let Some((socket, files)) = parts(&job.concat()).filter(|(socket, _)| socket.starts_with(SOCKET)) else {
+            continue;
+        };
+        if end_job(virsh, vm, &socket).await.is_err() {
+            used.extend(files);
+        }
+    }
+    for vm in listed(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
+        if let Err(failure) = withdraw(virsh, vm, "").await {
+            tracing::warn!(%vm, %failure, "the checkpoints of an earlier service stay until the VM is read");
         }
     }
     Ok(used)
+}
+
+async fn listed(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
+    Ok(virsh.run(ASK, command).await?.split_whitespace().filter_map(|id| id.parse().ok()).collect())
 }
 
 /// Ends the server `pid` where it is still the one on `socket`; whether it is gone.

@@ -1,9 +1,9 @@
 //! The `libvirt` VM service: the VMs that libvirt runs on this host.
 //!
-//! A VM that runs is read through a backup job of libvirt, one that is off through `qemu-nbd`. Both serve
-//! the disks over NBD, with what was written since an instant that was marked before. The marks are in the VM's metadata
-//! and their bitmaps in its images, so they go where it goes.
-//! In the VM path is only what the service itself remembers, and room for what guests overwrite while they are read.
+//! A VM that runs is read through a backup job of libvirt, one that is off through `qemu-nbd`. Both serve the disks over
+//! NBD, with what was written since an instant that was marked before. The marks are in the VM's metadata and their
+//! bitmaps in its images, so they go where it goes. In the VM path is only what the service itself remembers, and room
+//! for what guests overwrite while they are read.
 
 mod catalog;
 mod checkpoints;

@@ -357,10 +357,12 @@ async fn ended(service: &Libvirt, folder: &Path) {
 
     let guard = Guard::new(guard_program(), URI);
     guard.arm(&Armed::Job(id(), "lf-test".to_owned())).unwrap();
+    virsh(&["checkpoint-create-as", VM, "landfall-s1-0", "--diskspec", "vdb,checkpoint=no"]);
     begin_by_hand(folder, "lf-test");
     assert!(virsh(&["domjobinfo", VM]).contains("Backup"));
     drop(guard);
     until("the guard ends the job", || virsh(&["domjobinfo", VM]).contains("None")).await;
+    until("the guard withdraws the checkpoint", || checkpoints().is_empty()).await;
 
     begin_by_hand(folder, "lf-old");
     assert_eq!(end_leftover(&Virsh::new(URI)).await, Ok(Vec::new()), "what an earlier service left open");
