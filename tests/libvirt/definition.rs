@@ -11,12 +11,13 @@ use crate::site::{Host, Users};
 use crate::site_with;
 use crate::stage::{LONG, MAC, MAIL, P_CAP, allow_return, clusters, goes_on, is, replicated, shows};
 
-/// The VM's definition at `host`, without what Landfall notes in it and without the files of its disks.
+/// The VM's definition at `host`, without what Landfall notes in it and without the files of its disks and TPM.
 fn definition(host: &Host) -> String {
     let mut domain = Element::domain(&host.virsh(&["dumpxml", "--inactive", "--security-info", MAIL])).unwrap();
     domain.remove(&["metadata"]);
     let disks = domain.all_mut("devices/disk").into_iter().filter(|disk| disk.is("device", &["disk"]));
     disks.for_each(|disk| disk.remove(&["source", "backingStore"]));
+    domain.all_mut("devices/tpm/backend").into_iter().for_each(|backend| backend.remove(&["source"]));
     domain.to_string()
 }
 
@@ -44,11 +45,19 @@ fn define(machine: &Machine<'_>) {
     // QEMU's user writes the logs.
     fs::set_permissions(&machine.folder, Permissions::from_mode(0o777)).unwrap();
     let logs = path(&machine.folder);
+    // libvirt takes a TPM's state from a file of its own since 10.9.
+    let has_tpm = machine.host.virsh(&["domcapabilities"]).contains("<value>emulator</value>")
+        && fs::read_to_string("/usr/share/libvirt/schemas/domaincommon.rng")
+            .is_ok_and(|it| it.contains("tpm-backend-emulator-source"));
+    let tpm = format!(
+        "<tpm model='tpm-tis'><backend type='emulator' version='2.0'><source type='file' path='{logs}/tpm'/></backend></tpm>"
+    );
+    let tpm = if has_tpm { tpm.as_str() } else { "" };
     let devices = format!(
         "<disk type='file' device='cdrom'><source file='{seed}'/><target dev='hdc'/></disk>\
          <interface type='bridge'><mac address='{MAC}'/><source bridge='office'/><model type='virtio'/></interface>\
          <serial type='file'><source path='{logs}/serial.log'/></serial><graphics type='vnc' port='5977' autoport='no'/>\
-         <channel type='file'><source path='{logs}/channel.log'/><target type='virtio' name='log'/></channel>"
+         {tpm}<channel type='file'><source path='{logs}/channel.log'/><target type='virtio' name='log'/></channel>"
     );
     let more = format!(
         "<kernel>{kernel}</kernel></os><sysinfo type='fwcfg'><entry name='opt/a/b' file='{ignition}'/></sysinfo>"
@@ -65,6 +74,13 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     let [home, other, away] = site.hosts() else { panic!("three hosts") };
     for host in [home, other] {
         host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);
+    }
+    for host in site.hosts() {
+        // What swtpm leaves behind stays within each host.
+        host.run(
+            "sh",
+            &["-c", "for it in /var/log/swtpm /var/lib/swtpm-*; do [ ! -d $it ] || mount -t tmpfs none $it; done"],
+        );
     }
     let machine = Machine::at(&site, home, MAIL);
     define(&machine);

@@ -169,7 +169,16 @@ impl Replicas {
             let remedy = "another cluster has the right to run it: see `landfall failover status`";
             return refused("vm_locked", "is locked on this node", remedy);
         }
-        let Err(failure) = self.domains.virsh.run(CHANGE, &["start", &vm.to_string()]).await else { return Ok(()) };
+        let id = vm.to_string();
+        let start = ["start", &id];
+        let mut started = self.domains.virsh.run(CHANGE, &start).await;
+        if let Some(role) = found.role.as_ref().filter(|_| started.is_err()) {
+            let (root, images) = (self.root.clone(), PathBuf::from(&role.folder));
+            if blocking(move || run_files::give_tpm_state(&root, &images)).await? {
+                started = self.domains.virsh.run(CHANGE, &start).await;
+            }
+        }
+        let Err(failure) = started else { return Ok(()) };
         if self.domains.is_running(vm).await? {
             return Ok(());
         }

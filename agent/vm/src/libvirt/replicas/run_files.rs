@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::archive::{Content, is_overlay};
 use super::boot_disk;
 use super::definition::Layer;
+use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
 use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, within};
 use super::origin::Origin;
@@ -65,14 +66,29 @@ pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
     if file.exists() { Ok(()) } else { replace(file, content) }
 }
 
+/// The last part of the name is ours: an image's format is known by it.
+fn boot_file(images: &Path, name: &str) -> PathBuf {
+    images.join(format!("machine.{name}.file"))
+}
+
+/// Gives a TPM's state in a single file to the user that runs swtpm; libvirt does that only for folders. That user owns
+/// swtpm's logs, once libvirt has tried to start it. Whether the file had another owner.
+pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal> {
+    let file = boot_file(images, TPM_STATE);
+    let (Ok(logs), Ok(state)) = (fs::metadata(root.join("var/log/swtpm/libvirt/qemu")), fs::metadata(&file)) else {
+        return Ok(false);
+    };
+    chown(&file, Some(logs.uid()), Some(logs.gid())).map_err(|error| fault("change", &file, &error))?;
+    Ok(state.uid() != logs.uid())
+}
+
 /// Writes the boot files of a point beside its images. Gives their paths by their names.
 pub(super) fn place_boot_files(
     images: &Path,
     machine: &Machine,
     run: &Run,
 ) -> Result<BTreeMap<String, PathBuf>, Refusal> {
-    // The last part of the name is ours: an image's format is known by it.
-    let place = |name: &str| images.join(format!("machine.{name}.file"));
+    let place = |name: &str| boot_file(images, name);
     let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
     let large = disk.map(|disk| boot_disk::unpack(&disk.path, place)).transpose()?.unwrap_or_default();
     machine.files.iter().try_for_each(|(name, content)| place_once(&place(name), content))?;

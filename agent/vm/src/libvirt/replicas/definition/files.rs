@@ -8,6 +8,9 @@ use super::allowed::is_word;
 use super::portable::terminal;
 use super::tree::Element;
 
+/// The name of a TPM's state that is a single file.
+pub(in crate::libvirt) const TPM_STATE: &str = "tpm-state";
+
 /// What a boot file is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) enum Kind {
@@ -78,7 +81,7 @@ pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&Boot
     };
     for backend in domain.all_mut("devices/tpm/backend") {
         if backend.of_child("source", "type") == Some("file") {
-            visit_source(backend, BootFile::new(Kind::State, "tpm-state", None), "path");
+            visit_source(backend, BootFile::new(Kind::State, TPM_STATE, None), "path");
         }
     }
     for drive in domain.all_mut("devices/disk").into_iter().filter(|disk| is_medium(disk)) {
