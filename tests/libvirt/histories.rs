@@ -161,6 +161,17 @@ impl History<'_> {
         if size(&before) == size(&disks[target]) { self.define(&disks) } else { Err("another size".to_owned()) }
     }
 
+    /// Even if QEMU refuses, libvirt goes back to the images that the VM had then. Smaller ones are not kept.
+    fn revert_internally(&self) -> Result<String, String> {
+        let before = self.disks();
+        let reverted = self.virsh("snapshot-revert", &["--current", "--force"]);
+        if self.disks().iter().any(|(target, file)| before.get(target).is_some_and(|top| size(file) < size(top))) {
+            self.down();
+            self.define(&before).unwrap();
+        }
+        reverted
+    }
+
     fn io(&self, target: &str, command: &str) -> Result<String, String> {
         let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == "vdb"));
         let [command, flush] = [command, "flush"].map(|command| format!("qemu-io -d {device} \"{command}\""));
@@ -188,7 +199,7 @@ impl History<'_> {
             Kill => Ok(self.machine.host.kill_qemu(MAIL)).map(|()| String::new()),
             Save => self.virsh("managedsave", &[]),
             InternalSnapshot => self.virsh("snapshot-create-as", &[&format!("s{}", self.files)]),
-            InternalRevert => self.virsh("snapshot-revert", &["--current", "--force"]),
+            InternalRevert => self.revert_internally(),
             Backup => {
                 let name = format!("theirs-{}", self.files);
                 self.machine.try_begin(&Job::of(&[target]).mark(&name))?;
