@@ -222,10 +222,6 @@ fn every_verb(home: Place<'_>, away: Place<'_>) {
     home.failover("resolve", &["--keep", "there", "--yes"]);
     home.is("shut off");
 
-    if row.refused == Some("disk_not_defined") {
-        // A reversal builds on the disks that the old definition has.
-        home.shell("virsh define $1/live.xml").unwrap();
-    }
     enter_away(4);
     away.node.cli(["failover", "complete", row.vm]);
     away.failover("reverse", &[]);

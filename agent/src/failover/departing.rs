@@ -81,8 +81,8 @@ impl Failover {
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         self.step(vm, "stopping", None);
-        // The plan has asked too, but this node may not have answered in time.
-        let notes = self.node.vms.service()?.notes().await?.into_iter().filter(|note| note.vm == vm);
+        // The plan has asked too, but perhaps another node, and the VM may have changed since.
+        let notes = self.node.vms.service()?.obstacles(vm).await?;
         if let Some(obstacle) = obstacles(&primary.vm, notes).next() {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
             return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));

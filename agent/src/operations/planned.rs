@@ -90,7 +90,8 @@ async fn sender_notes(node: &Node, state: &State, primary: &Primary) -> Vec<Note
     let live = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true));
     match live.and_then(|sender| state.members.get(&sender)) {
         Some(member) if member.id == node.me => {
-            tokio::time::timeout(NOTES_DEADLINE, node.vms.notes(vm)).await.unwrap_or_default()
+            let now = async { node.vms.service()?.obstacles(primary.vm.id).await };
+            tokio::time::timeout(NOTES_DEADLINE, now).await.ok().and_then(Result::ok).unwrap_or_default()
         }
         Some(member) => match ask(node, member, &ControlRequest::Notes(Form, vm), NOTES_DEADLINE).await {
             Ok(ControlAnswer::Notes(_, notes)) => notes,

@@ -159,6 +159,13 @@ pub trait VmService: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// The notes on what a planned failover of `vm` would lose, by its state at this moment. [`VmService::notes`] has them
+    /// as they were last seen.
+    async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
+        let _ = vm;
+        Ok(Vec::new())
+    }
+
     /// Ends every freeze: the agent that asked for them is gone. What it reads through one is no instant any more.
     async fn thaw_all(&self) {}
 

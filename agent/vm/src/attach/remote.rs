@@ -177,6 +177,13 @@ impl VmService for Remote {
         }
     }
 
+    async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
+        match self.socket.call(Method::GET, &vm_route(wire::OBSTACLES, vm), NOTHING, RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(Vec::new()),
+            answer => answer.map(|list: wire::NoteList| list.notes),
+        }
+    }
+
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
         let list: wire::StorageList = self.socket.call(Method::GET, wire::STORAGE, NOTHING, LOOK_WAIT).await?;
         Ok(list.storage)

@@ -87,6 +87,7 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::ABILITIES, get(abilities))
         .route(wire::INSTANT, post(instant))
         .route(wire::NOTES, get(notes))
+        .route(wire::OBSTACLES, get(obstacles))
         .route(wire::THAW, post(thaw))
         .route(wire::SETTINGS, put(apply_settings))
         .route(wire::STORAGE, get(storage))
@@ -227,6 +228,10 @@ async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: By
         Ok((vm, body)) => Answer(service.freeze(vm, Duration::from_millis(body.hold_ms)).await),
         Err(refusal) => Answer(Err(refusal)),
     }
+}
+
+async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Answer<NoteList> {
+    Answer(async { service.obstacles(vm.parse()?).await.map(|notes| NoteList { notes }) }.await)
 }
 
 async fn abilities(State(service): Service) -> Answer<Abilities> {

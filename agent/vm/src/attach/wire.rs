@@ -54,6 +54,8 @@ pub const ABILITIES: &str = "/v1/abilities";
 pub const INSTANT: &str = "/v1/vms/{vm}/instant";
 /// The VM service: GET gives [`NoteList`].
 pub const NOTES: &str = "/v1/notes";
+/// The VM service: GET gives [`NoteList`]. An older one lacks the route.
+pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
 /// The VM service: POST gives [`Thawed`](crate::service::Thawed). The body is empty, or a [`ThawBody`].
 pub const THAW: &str = "/v1/freezes/{freeze}/thaw";
 /// The VM service: PUT of [`SettingsView`].

@@ -339,12 +339,16 @@ impl VmService for Libvirt {
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        let obstacles = self.inner.obstacles.now(&self.inner.host, &self.inner.catalog).await;
+        let obstacles = self.inner.obstacles.last();
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(guest::notes(&self.inner.host)).chain(locked(&self.inner.unlocked).clone());
         Ok(own.chain(obstacles).chain(self.inner.replicas.notes().await?).collect())
+    }
+
+    async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
+        stopping::obstacles(&self.inner.host, &[vm]).await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

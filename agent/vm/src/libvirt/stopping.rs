@@ -21,8 +21,6 @@ use crate::vm_path::locked;
 
 /// How long a guest may take to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(120);
-/// How long a list of notes waits for libvirt: `vm show` waits 1.5 s for all of them.
-const FRESH: Duration = Duration::from_millis(700);
 /// The most VMs that one call asks about: an argument has at most 128 KiB.
 const AT_A_TIME: usize = 128;
 
@@ -83,23 +81,25 @@ impl Obstacles {
     pub(super) async fn follow(&self, host: &Host, catalog: &Catalog) {
         let mut changes = catalog.changes();
         loop {
-            let found = obstacles(host, catalog).await;
-            *locked(&self.0) = found;
+            let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
+            let own: Vec<VmId> = own.map(|known| known.domain.id).collect();
+            if let Ok(found) = obstacles(host, &own).await {
+                *locked(&self.0) = found;
+            }
             if changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// What libvirt says now, since an operator may have changed a VM just before. If it is slow, what it said last.
-    pub(super) async fn now(&self, host: &Host, catalog: &Catalog) -> Vec<Note> {
-        timeout(FRESH, obstacles(host, catalog)).await.unwrap_or_else(|_| locked(&self.0).clone())
+    pub(super) fn last(&self) -> Vec<Note> {
+        locked(&self.0).clone()
     }
 }
 
-async fn obstacles(host: &Host, catalog: &Catalog) -> Vec<Note> {
-    let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
-    let own: Vec<(VmId, String)> = own.map(|known| (known.domain.id, known.domain.id.to_string())).collect();
+/// What libvirt says of these VMs now.
+pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
+    let own: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
     let mut notes = Vec::new();
     for some in own.chunks(AT_A_TIME) {
         let questions = some.iter().flat_map(|(_, id)| {
@@ -114,7 +114,7 @@ async fn obstacles(host: &Host, catalog: &Catalog) -> Vec<Note> {
         let questions: Vec<Vec<&str>> = questions.collect();
         let questions: Vec<&[&str]> = questions.iter().map(Vec::as_slice).collect();
         // A VM that has gone meanwhile has empty answers.
-        let Ok((answers, _)) = host.virsh.each_undiagnosed(ASK, &questions).await else { break };
+        let (answers, _) = host.virsh.each_undiagnosed(ASK, &questions).await?;
         for ((vm, _), answers) in some.iter().zip(answers.chunks(4)) {
             if let [information, state, live, next] = answers {
                 notes.extend(of_state(*vm, information, state.trim()));
@@ -122,7 +122,7 @@ async fn obstacles(host: &Host, catalog: &Catalog) -> Vec<Note> {
             }
         }
     }
-    notes
+    Ok(notes)
 }
 
 fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
