@@ -23,8 +23,9 @@ mod hosts {
     pub mod machine;
     pub mod site;
     pub mod stage;
+    pub mod trap;
 }
-use hosts::{guest, job, machine, site, stage};
+use hosts::{guest, job, machine, site, stage, trap};
 
 use landfall_kit::table::Table;
 

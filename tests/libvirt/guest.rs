@@ -15,7 +15,7 @@ use landfall_kit::process::eventually;
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site::{Host, outcome};
 
-/// What `./test` has unpacked.
+/// What `./test --all` has unpacked.
 pub const PACKAGES: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/packages");
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest");
 /// What it shares with the guest of `landfall demo --libvirt`.
@@ -31,12 +31,12 @@ pub struct System {
 
 impl System {
     /// Those in the target folder, made anew where they are older than what they are made of; none, said loudly, where
-    /// `./test` could not fetch a kernel.
+    /// `./test --all` could not fetch a kernel.
     pub fn made(test: &str) -> Option<Self> {
         let complete = Path::new(PACKAGES).join("complete");
         if !complete.exists() {
             assert!(std::env::var_os("LANDFALL_NEED_LIBVIRT").is_none(), "{test}: no {}", complete.display());
-            landfall_kit::say_skipped(test, "it needs a kernel, which ./test fetches");
+            landfall_kit::say_skipped(test, "it needs a kernel, which ./test --all fetches");
             return None;
         }
         let kernel = found("boot", "vmlinuz-").into_values().next().expect("a kernel");
