@@ -196,7 +196,10 @@ impl History<'_> {
             Discard => self.io(target, &format!("discard {place}")),
             Start => self.virsh("start", &["--paused"]),
             Stop => Ok(String::new()),
-            Kill => Ok(self.machine.host.kill_qemu(MAIL)).map(|()| String::new()),
+            Kill => {
+                self.machine.host.kill_qemu(MAIL);
+                Ok(String::new())
+            }
             Save => self.virsh("managedsave", &[]),
             InternalSnapshot => self.virsh("snapshot-create-as", &[&format!("s{}", self.files)]),
             InternalRevert => self.revert_internally(),
