@@ -103,6 +103,17 @@ pub fn machine(bytes: &[u8]) {
     });
 }
 
+/// Only Landfall's own bitmaps are found in an image, and its chain has an end.
+pub fn layers(bytes: &[u8]) {
+    super::as_file(bytes, |path| {
+        let chain = landfall_vm::libvirt::layers::chain(path, true);
+        assert!(
+            chain.iter().flat_map(|layer| &layer.bitmaps).all(|(name, _)| name.starts_with("landfall-")),
+            "{chain:?}"
+        );
+    });
+}
+
 pub fn nbd_handshake(bytes: &[u8]) {
     served(bytes, None, |_| {});
 }

@@ -66,6 +66,7 @@ pub const TARGETS: &[Target] = &[
     ("texts", texts),
     ("domain", libvirt::domain),
     ("machine", libvirt::machine),
+    ("layers", libvirt::layers),
     ("nbd_handshake", libvirt::nbd_handshake),
     ("nbd_reply", libvirt::nbd_reply),
 ];

@@ -29,7 +29,7 @@ const WRITE_LOCK: i64 = 101;
 
 /// One file of a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Layer {
+pub struct Layer {
     /// Where it is.
     pub path: PathBuf,
     /// Tells it from other files, also from a later one at its path. It is the same at each node of a shared storage.
@@ -48,7 +48,7 @@ impl Layer {
 }
 
 /// The image at `path` and what is below it, top first. A file that cannot be read ends the chain, and has no bitmaps.
-pub(super) fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
+pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
     let (mut layers, mut next) = (Vec::new(), Some((path.to_owned(), is_qcow2)));
     while let Some((path, is_qcow2)) = next.take().filter(|_| layers.len() < CHAIN_MAX) {
         let mut layer = Layer { id: identity(&path), path, ..Layer::default() };

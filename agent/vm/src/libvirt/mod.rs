@@ -18,7 +18,7 @@ mod host;
 mod image;
 mod instants;
 mod job;
-mod layers;
+pub mod layers;
 mod machine;
 mod marks;
 mod notes;
