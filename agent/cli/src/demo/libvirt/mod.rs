@@ -108,8 +108,11 @@ impl Lab {
     }
 
     async fn fail_over(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        let address = format!("{AWAY}/24");
-        scenario.run::<Value>("r1", &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
+        // Home needs the guest's address too, or the guest would ask for one when it returns.
+        for (host, address) in [("r1", AWAY), ("p1", HOME)] {
+            let address = format!("{address}/24");
+            scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
+        }
         scenario.output.explain("QEMU, libvirtd, the agent and the VM service of p2 are killed.");
         scenario.nodes.at("p2")?.kill()?;
         self.hosts.cut_power("p2", WORKLOAD)?;
