@@ -89,8 +89,12 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     p1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{HOME}/24")]);
     r1.cli(["failover", "planned", MAIL, "--yes", "--timeout", "3m"]);
     eventually(LONG, "the guest to answer at home", || system.ping(home, HOME));
-    let told = console_says(home, MAIL, "RECORDS begun");
-    assert!(number_after(&told, "begun at") > known, "{told}");
+    // At home its console is the file that it was.
+    eventually(LONG, "the guest to go on from the other site's records", || {
+        let told = String::from_utf8_lossy(&fs::read(machine.console()).unwrap()).into_owned();
+        let last = told.split_inclusive('\n').rfind(|line| line.contains("RECORDS begun") && line.ends_with('\n'));
+        if last.is_some_and(|line| number_after(line, "begun at") > known) { Ok(()) } else { Err(told) }
+    });
     eventually(Duration::from_secs(30), "the old address to be free", || !system.ping(home, AWAY));
     drop(machine);
 }
