@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use landfall_proto::{Class, Refusal};
 
-use super::Demo;
-use super::noun;
+use crate::console::Format;
+use crate::hooks::Demo;
+use crate::noun;
 
 /// Landfall: a replica broker for virtual machines.
 ///
@@ -42,20 +43,11 @@ pub(super) struct Cli {
     pub(super) command: Command,
 }
 
-/// The output format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
-    /// Aligned columns.
-    Table,
-    /// The agent's answer on one line.
-    Json,
-}
-
 /// The configuration file of one node.
 #[derive(Debug, Args)]
 pub(super) struct NodeFile {
     /// The node's configuration file, in TOML. Example: --config /etc/landfall/r1.toml
-    #[arg(long, value_name = "FILE", default_value = noun::config::DEFAULT_FILE)]
+    #[arg(long, value_name = "FILE", default_value = noun::config_new::DEFAULT_FILE)]
     pub(super) config: PathBuf,
 }
 

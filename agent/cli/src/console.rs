@@ -23,6 +23,15 @@ pub struct Console {
     pub(super) style: Style,
 }
 
+/// The output format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Format {
+    /// Aligned columns.
+    Table,
+    /// The agent's answer on one line.
+    Json,
+}
+
 /// The format of failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureFormat {

@@ -9,9 +9,8 @@ use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::command::Format;
-use super::console::Console;
-use super::table::ToText;
+use crate::console::{Console, Format};
+use crate::table::ToText;
 use landfall_api::client::{Answer, Client, Feed, Message, Patience};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::vm::VmStatus;

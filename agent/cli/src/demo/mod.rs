@@ -27,7 +27,7 @@ use self::nodes::Nodes;
 use self::output::Output;
 use self::scale::Scale;
 use self::scenario::Scenario;
-use crate::Demo;
+use crate::hooks::Demo;
 
 /// Threads that run the demo: it mostly waits.
 const WORKERS: usize = 2;

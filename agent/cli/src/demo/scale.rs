@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::Demo;
+use crate::hooks::Demo;
 
 const MIB: u64 = 1 << 20;
 

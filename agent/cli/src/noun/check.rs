@@ -10,7 +10,7 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::{Class, Refusal};
 
 use super::status::Whole;
-use crate::Console;
+use crate::console::Console;
 use crate::session::{Ended, Session};
 use crate::table::{printable, word};
 

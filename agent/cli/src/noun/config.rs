@@ -6,17 +6,15 @@ use clap::Subcommand;
 use landfall_vm::directory::{VM_FILE, check_vm_file};
 use serde_json::json;
 
-use crate::command::Format;
+use super::config_new::{self, DEFAULT_FILE};
+use crate::console::{Console, Format};
+use crate::hooks::Hooks;
 use crate::session::Ended;
-use crate::{Console, Hooks};
-
-/// Where the node's file is, unless another is named.
-pub(crate) const DEFAULT_FILE: &str = "/etc/landfall/landfall.toml";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Writes the file of this node, with this machine's name and address, and makes the folder for replicas.
-    New(super::config_new::New),
+    New(config_new::New),
     /// Checks a node's configuration file, or a VM's vm.toml, and prints every fault with its line. Exits with 2 if there
     /// is one.
     Check {
@@ -28,7 +26,7 @@ pub(crate) enum Verb {
 
 pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ended> {
     let file = match verb {
-        Verb::New(asked) => return super::config_new::run(asked, output, console),
+        Verb::New(asked) => return config_new::run(asked, output, console),
         Verb::Check { file } => file,
     };
     match of_vm(file) {

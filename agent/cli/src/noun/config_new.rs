@@ -12,18 +12,19 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::config::NodeConfig;
 use serde_json::json;
 
-use crate::Console;
-use crate::command::Format;
+use crate::console::{Console, Format};
 use crate::session::Ended;
 use crate::table::Facts;
 
+/// The default path of the node's file.
+pub(crate) const DEFAULT_FILE: &str = "/etc/landfall/landfall.toml";
 /// libvirt gives this folder to the user and group of its QEMU processes.
 const LIBVIRT: &str = "/var/lib/libvirt/qemu";
 
 #[derive(Debug, Args)]
 pub(crate) struct New {
     /// The file to write; one that exists is left alone. Example: landfall config new /etc/landfall/r1.toml
-    #[arg(default_value = super::config::DEFAULT_FILE)]
+    #[arg(default_value = DEFAULT_FILE)]
     file: PathBuf,
     /// The node's name. Default: the host's. Example: --node r1
     #[arg(long, value_name = "NAME")]

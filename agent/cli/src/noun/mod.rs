@@ -5,7 +5,7 @@ pub(super) mod broker;
 pub(super) mod check;
 pub(super) mod cluster;
 pub(super) mod config;
-mod config_new;
+pub(super) mod config_new;
 pub(super) mod doctor;
 pub(super) mod event;
 pub(super) mod failover;

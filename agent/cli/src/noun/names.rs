@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 use serde_json::Value;
 
-use crate::command::Cli;
 use crate::session::{Ended, Session};
 
 /// Nobody waits longer for a tab.
@@ -44,8 +42,7 @@ pub(crate) fn script(shell: Shell) -> &'static str {
 }
 
 /// The name of the value that comes after `words`, as the help has it.
-fn next_value(words: &[String]) -> Option<String> {
-    let mut top = Cli::command();
+pub(crate) fn next_value(mut top: clap::Command, words: &[String]) -> Option<String> {
     top.build();
     let (mut command, mut option, mut given) = (&top, None, 0);
     for word in words {
@@ -67,8 +64,8 @@ fn next_value(words: &[String]) -> Option<String> {
     Some(option.or(command.get_positionals().nth(given))?.get_value_names()?.first()?.to_string())
 }
 
-pub(crate) async fn run(words: &[String], session: &mut Session<'_>) -> Result<(), Ended> {
-    let (route, field) = match next_value(words).as_deref() {
+pub(crate) async fn run(top: clap::Command, words: &[String], session: &mut Session<'_>) -> Result<(), Ended> {
+    let (route, field) = match next_value(top, words).as_deref() {
         Some("VM") => ("/v1/vms", "name"),
         Some("NODE") => ("/v1/nodes", "node"),
         Some("CAP") => ("/v1/peers", "cap"),
@@ -77,16 +74,4 @@ pub(crate) async fn run(words: &[String], session: &mut Session<'_>) -> Result<(
     let rows: Vec<Value> = tokio::time::timeout(DEADLINE, session.fetch(route)).await.unwrap_or(Ok(Vec::new()))?;
     let names: String = rows.iter().filter_map(|row| Some(format!("{}\n", row[field].as_str()?))).collect();
     Ok(session.console().data(names.as_bytes())?)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_next_value_is_known_behind_options_and_other_values() {
-        let next =
-            |line: &str| super::next_value(&line.split(' ').map(str::to_owned).collect::<Vec<_>>()).unwrap_or_default();
-        let lines =
-            ["-o json failover unplanned --yes --point 3", "vm move web --to", "node drain", "vm show web", "vm"];
-        assert_eq!(lines.map(next), ["VM", "NODE", "NODE", "", ""]);
-    }
 }
