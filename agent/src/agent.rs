@@ -28,12 +28,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use crate::cap_address;
-use crate::membership::enrolment::{self, Enrolment, Papers, STORE_FOLDER};
-use crate::membership::join;
-use crate::membership::{MemberSetup, Membership};
+use crate::cluster::membership::enrolment;
+use crate::cluster::membership::enrolment::{Enrolment, Papers, STORE_FOLDER};
+use crate::cluster::membership::join;
+use crate::cluster::owner;
+use crate::member::{MemberSetup, Membership};
 use crate::node::answers::mismatched;
 use crate::node::vm_side::VmSide;
-use crate::owner;
 use crate::seams::Seams;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;

@@ -4,8 +4,7 @@
 //! what it can be asked, [`VmService`] what it wants of the program that runs the VMs, and [`attach`] brings the two
 //! together.
 //!
-//! `decide` has every decision as a plain function. `node` has the handles that everything else uses; the other
-//! folders are one subject each, and ARCHITECTURE.md is the map.
+//! The folders form a ladder: each imports only those below it, and `decide` is the lowest. ARCHITECTURE.md is the map.
 
 pub mod agent;
 mod in_process;
@@ -15,7 +14,7 @@ pub mod seams;
 #[doc(hidden)]
 pub mod cap_address;
 #[doc(hidden)]
-pub mod copies;
+pub mod cluster;
 #[doc(hidden)]
 pub mod daemon;
 #[doc(hidden)]
@@ -25,24 +24,20 @@ pub mod failover;
 #[doc(hidden)]
 pub mod gossip;
 #[doc(hidden)]
-pub mod handover;
+pub mod keep;
 #[doc(hidden)]
-pub mod membership;
+pub mod member;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
 pub mod operations;
 #[doc(hidden)]
-pub mod owner;
-#[doc(hidden)]
-pub mod receive;
-#[doc(hidden)]
-pub mod replicas;
-#[doc(hidden)]
 pub mod send;
 #[doc(hidden)]
 pub mod serve;
 mod systemd;
+#[doc(hidden)]
+pub mod vms;
 
 pub use agent::Agent;
 #[doc(inline)]

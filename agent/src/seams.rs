@@ -14,21 +14,10 @@ use landfall_store::kv::Kv;
 use landfall_store::twin::COPY;
 
 use crate::cap_address::host::{Hosts, MachineHosts};
-use crate::membership::enrolment;
+use crate::cluster::membership::enrolment;
+#[doc(inline)]
+pub use crate::node::storage::Storage;
 use crate::send::room::clear_spools;
-
-/// Opens the key-value store and the small files of a data folder.
-pub trait Storage: Send + Sync + 'static {
-    /// Whether there is a store in `folder`, whole or not.
-    fn has_store(&self, folder: &Path) -> bool;
-    /// The store in `folder`, which belongs to the node called `owner`. A store that does not open is left as it is.
-    fn store(&self, folder: &Path, owner: &NodeName) -> Result<Arc<dyn Kv>, Refusal>;
-    /// The small files in `folder`.
-    fn files(&self, folder: &Path) -> Result<Arc<dyn Files>, Refusal>;
-    /// Moves `names` in `folder`, files and folders, those that are there and in this order, into a folder of their own
-    /// beside them, called `aside`; nothing where there are none. Each is in one place or the other, whatever happens.
-    fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal>;
-}
 
 /// The outside of one agent.
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
-use landfall_agent::serve::raft_wire::RaftFrame;
+use landfall_agent::cluster::membership::raft_wire::RaftFrame;
 use landfall_kit::process::{Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use landfall_proto::alpn::Alpn;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use landfall_agent::membership::enrolment::{Enrolment, Papers};
+use landfall_agent::cluster::membership::enrolment::{Enrolment, Papers};
 use landfall_kit::process::Node;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use landfall_agent::membership::join;
+use landfall_agent::cluster::membership::join;
 use landfall_kit::process::fresh_wish;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::Authority;

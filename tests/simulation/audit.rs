@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use landfall_agent::node::Node;
-use landfall_agent::owner::Owner;
+use landfall_agent::node::lease::Owner;
 use landfall_proto::id::{Position, Term};
 use tokio::time::{Instant, sleep};
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use landfall_agent::cluster::membership::renewal::ends_at;
 use landfall_agent::decide::renewal::is_due;
-use landfall_agent::membership::renewal::ends_at;
 use landfall_kit::sim::{WALL_START, Weather};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_agent::membership::renewal::has_lapsed;
+use landfall_agent::cluster::membership::renewal::has_lapsed;
 use landfall_api::shapes::ca::ClusterRotateCa;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use landfall_agent::cluster::owner;
 use landfall_agent::decide::succession;
 use landfall_agent::node::sight;
-use landfall_agent::owner;
 use landfall_api::shapes::broker::BrokerMove;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;

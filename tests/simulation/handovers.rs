@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use landfall_agent::owner::GiveBack;
+use landfall_agent::node::lease::GiveBack;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;

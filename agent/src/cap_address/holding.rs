@@ -4,8 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use landfall_proto::id::{InterfaceName, Term};
+use landfall_proto::id::InterfaceName;
 use landfall_proto::model::CapAddress;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
@@ -17,7 +16,6 @@ use super::keeper::{Dropped, Keeper, Orders};
 use super::stands::AddressState;
 use crate::decide::cap_address;
 use crate::gossip::facts::CapAddressFacts;
-use crate::owner::tenure::GiveBack;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 
@@ -33,10 +31,10 @@ const LEFT_OVER_PAUSE: Duration = Duration::from_millis(50);
 pub struct CapAddressKeeper {
     cap: CapAddress,
     interface: InterfaceName,
-    pub(super) orders: Arc<Orders>,
+    pub(crate) orders: Arc<Orders>,
     standing: watch::Receiver<AddressState>,
     dropped: watch::Receiver<Dropped>,
-    pub(super) lease: Duration,
+    pub(crate) lease: Duration,
 }
 
 /// What keeping stands on.
@@ -166,13 +164,6 @@ fn untold(error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, "cap_address", message)
         .field("cap_interface")
         .remedy("allow the agent to open netlink sockets (in a systemd unit: RestrictAddressFamilies=... AF_NETLINK)")
-}
-
-#[async_trait]
-impl GiveBack for CapAddressKeeper {
-    async fn give_back(&self, _: Term) -> Result<(), Refusal> {
-        self.give_up().await
-    }
 }
 
 impl Drop for CapAddressKeeper {

@@ -9,7 +9,6 @@
 //! resigns for it. The member list carries the address, so that peers, pairing codes and answers name it.
 
 mod detour;
-mod following;
 pub mod frame;
 pub mod holding;
 pub mod host;
@@ -18,10 +17,7 @@ pub mod kernel;
 mod sockets;
 mod stands;
 mod traffic;
-mod unfit;
 mod wire;
 
-pub use following::follow_owner;
 pub use holding::{CapAddressKeeper, KeeperSetup, check};
 pub use stands::{AddressState, Hold};
-pub use unfit::could_hold;

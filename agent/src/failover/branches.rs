@@ -4,8 +4,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 
-use crate::replicas::Replicas;
-use crate::send::capture::blocking;
+use crate::keep::replicas::Replicas;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::branch::{all_of, remove_from};
 

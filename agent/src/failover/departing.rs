@@ -14,8 +14,8 @@ use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::{last_content, learned, obstacles, wish};
-use crate::membership::peers;
 use crate::node::answers::mismatched;
+use crate::node::peers;
 use landfall_api::events::Happening;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::is_given_up;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_vm::service::VmRole;
 

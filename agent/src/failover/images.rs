@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use super::runs::Wanted;
 use super::{Failover, lock};
-use crate::replicas::SharedStore;
-use crate::send::capture::blocking;
+use crate::keep::replicas::SharedStore;
+use crate::node::blocking::blocking;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::proofs::Damage;
 
@@ -87,7 +87,7 @@ impl Failover {
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {
-                if let Some(figures) = lock(&this.figures).get_mut(&run.replica.vm.id) {
+                if let Some(figures) = lock(&this.node.runs).get_mut(&run.replica.vm.id) {
                     figures.prepared_bytes = bytes;
                 }
                 match run.stands(&this.node.state()) {

@@ -11,7 +11,7 @@ use landfall_proto::model::{Command, PointName, PromotionId, PromotionState, Rep
 use landfall_store::State;
 
 use super::{Failover, lock};
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 

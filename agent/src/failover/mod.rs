@@ -14,12 +14,13 @@
 //! - `obstacles`: every node looks for what keeps a replica from running there, on quiet days too;
 //! - `rehearsal`: what a failover would change in a VM, for the plans of both sites;
 //! - `terms`: how much of a VM's definition counts at this site;
-//! - `hand_off`: any node of the replica's cluster answers that offer by commit;
 //! - `there`: whether the VM runs at the other cluster, or could;
 //! - `locks`: every node keeps a VM whose right to run is on its way, or disputed, from being started;
 //! - `reversing` and `returning`: the two halves of a reversal, where the VM runs and where its old disks are;
 //! - `rights`: after `cluster recover`, what this cluster does not know of itself;
-//! - `rivals`: each cluster tells the other of a branch, and carries out what was decided; `sibling` answers.
+//! - `divergence`: each cluster notifies the other of a branch, and carries out what was decided.
+//!
+//! The other cluster's requests are answered in `vms::peer`.
 //!
 //! What is on disk for a VM at each side:
 //!
@@ -41,8 +42,8 @@
 pub mod branches;
 
 mod departing;
+pub(crate) mod divergence;
 mod given_up;
-pub mod hand_off;
 mod images;
 mod kept;
 mod locks;
@@ -53,14 +54,12 @@ pub mod rehearsal;
 mod returning;
 mod reversing;
 pub mod rights;
-mod rivals;
 mod runs;
 mod seed_image;
-pub mod sibling;
 mod terms;
 pub mod there;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -73,8 +72,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
 
+use crate::keep::replicas::Replicas;
 use crate::node::Node;
-use crate::replicas::Replicas;
 use crate::send::senders::Senders;
 
 /// How often work is checked although no change was reported.
@@ -92,31 +91,20 @@ pub struct Failover {
     node: Node,
     replicas: Replicas,
     senders: Senders,
-    figures: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
     /// Runs that stand as they should, and whether they are final.
     settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
     locks: locks::Locks,
-    telling: rivals::Telling,
+    telling: divergence::Telling,
 }
 
 impl Failover {
     /// Nothing is done yet; [`Failover::run`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
-        let (figures, busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
-        Self {
-            node,
-            replicas,
-            senders,
-            figures,
-            busy,
-            settled,
-            kept,
-            locks: locks::Locks::default(),
-            telling: Arc::default(),
-        }
+        let (busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default());
+        Self { node, replicas, senders, busy, settled, kept, locks: locks::Locks::default(), telling: Arc::default() }
     }
 
     /// Does what is to be done, until the task is dropped.
@@ -150,7 +138,7 @@ impl Failover {
             self.reconcile_returns(&now);
             self.reconcile_rivals(&now);
             self.reconcile_given_up(&now);
-            lock(&self.figures).retain(|vm, _| {
+            lock(&self.node.runs).retain(|vm, _| {
                 let begun = now.tests.contains(vm) || now.promotions.contains(vm) || now.departures.contains(vm);
                 begun || now.returns.contains(vm) || now.rivals.contains(vm)
             });
@@ -160,7 +148,7 @@ impl Failover {
     /// What this node does for the failover of a VM; where there is none, what would keep it from running here.
     pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
         let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
-        lock(&self.figures).get(&vm).cloned().or_else(obstacle)
+        lock(&self.node.runs).get(&vm).cloned().or_else(obstacle)
     }
 
     /// Works on one VM in a task of its own, unless something is being done for it already.
@@ -186,14 +174,14 @@ impl Failover {
     }
 
     fn step(&self, vm: VmId, step: &str, run_vm: Option<VmId>) {
-        let mut figures = lock(&self.figures);
+        let mut figures = lock(&self.node.runs);
         let figures = figures.entry(vm).or_default();
         step.clone_into(&mut figures.step);
         figures.run_vm = run_vm;
     }
 
     fn fault(&self, vm: VmId, fault: Option<Refusal>) {
-        if let Some(figures) = lock(&self.figures).get_mut(&vm) {
+        if let Some(figures) = lock(&self.node.runs).get_mut(&vm) {
             figures.fault = fault;
         }
     }

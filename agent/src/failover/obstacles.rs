@@ -69,7 +69,8 @@ impl Failover {
         let at_rest = !state.promotions.contains(&vm) && !state.returns.contains(&vm);
         let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
         // Why a test does not start.
-        let of_test = lock(&self.figures).get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
+        let of_test =
+            lock(&self.node.runs).get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
         if of_test.is_some() && state.tests.contains(&vm) {
             return of_test;
         }
@@ -82,7 +83,7 @@ impl Failover {
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
         let promotion = state.promotions.get(&replica.vm.id).filter(|promotion| promotion.holder == self.node.me)?;
-        not_running(replica, promotion, lock(&self.figures).get(&replica.vm.id)?)
+        not_running(replica, promotion, lock(&self.node.runs).get(&replica.vm.id)?)
     }
 
     /// Why the VM's program cannot be started here; `Err` where the VM service does not say.

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::runs::{silent, test_vm};
 use super::{CHECK_INTERVAL, Failover, SERVICE_DEADLINE};
+use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
-use crate::send::capture::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::run::tests_in;
 use landfall_vm::service::VmRole;

@@ -13,8 +13,8 @@ use landfall_store::State;
 use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
-use crate::membership::peers;
 use crate::node::Node;
+use crate::node::peers;
 use crate::node::targets::control_target;
 
 /// How long the holder may take: less than a peer that asks waits.

@@ -17,9 +17,10 @@ use tokio::time::timeout;
 
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
-use crate::membership::peers;
-use crate::replicas::files::allocated;
-use crate::send::capture::{blocking, image_of};
+use crate::keep::replicas::files::allocated;
+use crate::node::blocking::blocking;
+use crate::node::peers;
+use crate::send::capture::image_of;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
 use landfall_replica::folder::local::Local;

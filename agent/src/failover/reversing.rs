@@ -12,9 +12,9 @@ use tokio::time::timeout;
 
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE, lock};
-use crate::membership::peers;
 use crate::node::Node;
 use crate::node::answers::mismatched;
+use crate::node::peers;
 use landfall_api::events::Happening;
 use landfall_vm::service::VmRole;
 

@@ -14,10 +14,9 @@ use landfall_store::State;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Failover;
-use crate::membership::peers;
 use crate::node::Node;
 use crate::node::answers::mismatched;
-use crate::node::parts::Parts;
+use crate::node::peers;
 use landfall_api::events::Happening;
 
 /// How often the other cluster is asked: each time it commits an entry.
@@ -87,9 +86,9 @@ pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Resul
 }
 
 /// Answers `from`, as its certificate proved it, whose present life began at `before`.
-pub async fn answer(control: &Parts, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
+pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
     let step = FailoverStep::Account { before, from: from.clone(), contested };
-    match control.node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
+    match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
         Ok((Outcome::Right(right), _)) => ControlAnswer::Right(right),
         Ok(_) => ControlAnswer::Refused(Refusal::new(
             Class::Failed,

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{Failover, SERVICE_DEADLINE, lock, network};
 use crate::decide::failover::command;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
 use landfall_vm::service::{Registration, Run, RunImage, VmService, VmState};

@@ -9,7 +9,7 @@ use landfall_vm::libvirt::replicas::retired_definition;
 use landfall_vm::service::Terms;
 
 use super::Failover;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 
 impl Failover {
     pub(super) async fn terms(&self, replica: &Replica) -> Result<Terms, Refusal> {

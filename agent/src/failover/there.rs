@@ -5,8 +5,8 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::membership::peers;
 use crate::node::Node;
+use crate::node::peers;
 
 /// Whether a VM runs at the cluster that keeps its replica.
 #[derive(Clone, Debug, PartialEq, Eq)]

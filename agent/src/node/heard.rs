@@ -11,9 +11,11 @@ use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::seam::Time;
 
+use crate::decide::silence;
 use crate::node::Node;
 use crate::node::sight;
 use crate::node::targets::control_target;
+use tokio::time::{Instant, sleep_until};
 
 /// How long another member may take to say when it heard a peer.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -62,4 +64,18 @@ pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     // An answer ages while the slowest member is waited for.
     let aged = answers.map(|(at, ago)| ago.saturating_add(node.outside.clock.now().since(at)));
     aged.chain(here(node, peer)).min()
+}
+
+/// Whether a peer that has not answered a question of `asked_at` is alive all the same. One that was heard lately may
+/// just have died, so it has to be heard again.
+pub async fn is_heard(node: &Node, peer: &Fqdn, asked_at: Instant) -> bool {
+    let is_new = |ago: Duration| ago.saturating_add(silence::IN_FLIGHT) < asked_at.elapsed();
+    match anywhere(node, peer).await {
+        Some(ago) if is_new(ago) => true,
+        Some(ago) if ago < silence::SILENT_AFTER => {
+            sleep_until(asked_at + silence::LISTEN).await;
+            anywhere(node, peer).await.is_some_and(is_new)
+        }
+        _ => false,
+    }
 }

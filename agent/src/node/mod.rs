@@ -1,20 +1,25 @@
 //! The handles that everything a member does is done with. It holds no decision and no state of its own.
 
+pub mod admission;
 pub mod answers;
+pub mod assignment;
 pub mod awaiting;
+pub mod blocking;
 pub mod changes;
 pub mod confirm;
 pub mod disk_formats;
 pub mod exclusion;
 pub mod gate;
 pub mod heard;
+pub mod lease;
 pub mod no_quorum;
-pub mod parts;
+pub mod peers;
 pub mod placements;
 pub mod propose;
 pub mod quarantines;
 pub mod reach;
 pub mod sight;
+pub mod storage;
 pub mod targets;
 pub mod tasks;
 pub mod vm_list;
@@ -22,7 +27,7 @@ pub mod vm_side;
 pub mod watched;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -30,6 +35,7 @@ use landfall_proto::Refusal;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, MemberId, NodeName, Term, VmId};
+use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::CaLine;
 use landfall_proto::seam::Outside;
 use landfall_proto::trust::Trust;
@@ -45,13 +51,13 @@ use crate::decide::twins::Twin;
 use crate::gossip::view::View;
 use crate::node::exclusion::Exclusion;
 use crate::node::gate::Gate;
+use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum;
 use crate::node::propose::Proposer;
 use crate::node::quarantines::Quarantines;
 use crate::node::targets::control_target;
 use crate::node::tasks::Tasks;
 use crate::node::vm_side::VmSide;
-use crate::owner::tenure::Owner;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 
@@ -100,6 +106,8 @@ pub struct Node {
     pub quarantines: Quarantines,
     /// When each peer last sent something.
     pub heard: heard::Heard,
+    /// The step and fault of each failover that this node has a part in.
+    pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// Where what it does beside its caller is begun: it ends when this node is no member any more, or begins anew.
     pub tasks: Tasks,
     /// Since when it runs, which is where its rhythms begin.

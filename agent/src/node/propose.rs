@@ -24,9 +24,9 @@ use crate::decide::levels;
 use crate::decide::node_loss::DownSince;
 use crate::gossip::view::{View, programs};
 use crate::node::answers::mismatched;
+use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum;
 use crate::node::targets::control_target;
-use crate::owner::tenure::Owner;
 
 /// How long a command may take in all: an owner's death (about four seconds) and a second try fit.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(12);

@@ -9,13 +9,13 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 
 use super::{cap_address, rotating};
+use crate::cluster::membership::{join, readdressing, rollback};
+use crate::cluster::owner::flapping;
 use crate::decide::rollback as decided;
 use crate::gossip::{Facts, programs};
-use crate::membership::{join, readdressing, rollback};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
-use crate::node::parts::Parts;
-use crate::owner::flapping;
+use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
 use landfall_api::shapes::broker::BrokerStatus;
 use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};

@@ -12,19 +12,21 @@ use landfall_proto::model::{Member, MemberList};
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
-use super::{authorizing, cap_address, clusters, storing, vms};
+use super::{authorizing, cap_address, clusters, storing};
+use crate::cluster::membership::rollback;
+use crate::cluster::owner::flapping;
 use crate::decide::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
 use crate::decide::network::planned;
 use crate::decide::placement::Candidate;
 use crate::decide::rotation_findings::RotationFact;
 use crate::decide::silence;
 use crate::gossip::programs;
-use crate::membership::rollback;
 use crate::node::Node;
-use crate::node::parts::Parts;
 use crate::node::reach::{self, Way};
 use crate::node::sight;
-use crate::owner::flapping;
+use crate::vms::parts::Parts;
+use crate::vms::status;
+use crate::vms::status::notes;
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::vm::Health;
 use landfall_api::shapes::wait::WaitSeconds;
@@ -56,9 +58,9 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     let mut facts = committed(node, &state)?;
     let dialled = cap_address::dial(node, &state, end);
     let (noted, others, listed, dialled, left) = tokio::join!(
-        timeout_at(end, super::notes::findings(node)),
+        timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
-        timeout_at(end, vms::list(control)),
+        timeout_at(end, status::list(control)),
         dialled,
         timeout_at(end, storing::ended(control))
     );

@@ -7,12 +7,12 @@ use landfall_proto::model::{Command, Member};
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
-use super::census;
 use super::clusters::{find, standing};
+use crate::cluster::owner::draining;
 use crate::decide::drain::{self, Tie};
 use crate::node::Node;
 use crate::node::sight;
-use crate::owner::draining;
+use crate::vms::status::census;
 use landfall_api::events::Happening;
 use landfall_api::shapes::node::{NodeDrained, RemainingReplica};
 use landfall_api::shapes::vm::NamedVm;

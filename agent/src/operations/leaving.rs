@@ -111,7 +111,7 @@ fn blockers(node: &Node) -> Vec<Refusal> {
              the cluster anyway",
         ));
     }
-    let stays: Vec<String> = crate::owner::draining::ties(node, &state, node.me)
+    let stays: Vec<String> = crate::cluster::owner::draining::ties(node, &state, node.me)
         .into_iter()
         .filter(|(replica, _)| replica.in_sync.iter().all(|member| *member == node.me) || replica.receiver() == node.me)
         .filter_map(|(replica, tie)| match tie {

@@ -1,39 +1,17 @@
 //! What an agent does for those on its machine: [`Operations`], carried out on the running agent.
 
-mod adjusting;
 mod authorizing;
-mod cancelling;
 mod cap_address;
-mod census;
 mod clusters;
-mod discarding;
 mod doctor;
 mod draining;
-mod failed_over;
-mod failover;
-mod failover_status;
 mod leaving;
-pub(crate) mod network;
-mod notes;
-mod pausing;
-mod places;
-mod placing;
-mod planned;
-mod points;
 mod policy;
-mod power;
-mod proofs;
-mod reaching;
 mod recovering;
-mod relationships;
-mod resolving;
-mod rights;
 mod rotating;
-mod seeds;
 mod steering;
 mod storing;
 mod time_zone;
-mod vms;
 mod watching;
 
 pub use watching::watch_peers;
@@ -49,10 +27,14 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Agent;
-use crate::membership::Membership;
+use crate::keep::replicas::{files, stored};
+use crate::member::Membership;
 use crate::node::disk_formats;
-use crate::node::parts::Parts;
-use crate::replicas::{files, stored};
+use crate::vms::actions::{
+    adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
+};
+use crate::vms::parts::Parts;
+use crate::vms::status::{self, failover_status};
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust,
 };
@@ -271,11 +253,11 @@ impl Operations for Agent {
     }
 
     async fn vm_list(&self) -> Result<Vec<VmStatus>, Refusal> {
-        Ok(vms::list(&self.control()?).await)
+        Ok(status::list(&self.control()?).await)
     }
 
     async fn vm_show(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        vms::show(&self.control()?, &vm).await
+        status::show(&self.control()?, &vm).await
     }
 
     async fn vm_locate(&self, vm: VmSelector) -> Result<VmLocation, Refusal> {

@@ -22,14 +22,14 @@ use landfall_store::state::SettingsChange;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::cluster::membership::join;
 use crate::decide::{levels, peer_list};
 use crate::gossip::{Seen, programs};
-use crate::membership::join;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
-use crate::node::parts::Parts;
 use crate::node::targets::control_target;
+use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};

@@ -12,11 +12,11 @@ use landfall_store::State;
 use landfall_store::state::ROTATION_MOST;
 use tokio::time::{Instant, timeout};
 
-use crate::membership::rotation;
+use crate::cluster::membership::rotation;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
-use crate::node::parts::Parts;
 use crate::node::propose::COMMIT_DEADLINE;
+use crate::vms::parts::Parts;
 use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 

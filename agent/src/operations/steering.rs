@@ -8,10 +8,10 @@ use landfall_proto::id::{MemberId, Term};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 
 use super::clusters::find;
+use crate::cluster::owner;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
-use crate::owner;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 
 /// How long the owner may take to hand the CAP over: its first lease, the beginning, the next election where the node

@@ -11,13 +11,13 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::census::ask;
 use crate::decide::leftover::{Left, Standing};
+use crate::keep::replicas::stored::Stored;
+use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::no_quorum::no_quorum;
-use crate::node::parts::Parts;
-use crate::replicas::stored::Stored;
-use crate::send::capture::blocking;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::ask;
 use landfall_api::events::Happening;
 use landfall_api::shapes::places::SilentNode;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredReplica, StoredState};

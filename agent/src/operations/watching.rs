@@ -1,27 +1,25 @@
 //! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only tells people.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
-use landfall_proto::id::Fqdn;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlRequest;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::decide::silence::{self, ASK_EVERY, Unanswered};
 use crate::decide::{night, notice_text};
-use crate::membership::peers::first_answer;
-use crate::node::parts::Parts;
-use crate::node::{Node, heard};
+use crate::node::heard;
+use crate::node::peers::first_answer;
+use crate::vms::parts::Parts;
 
 /// Keeps track of which peers are silent, as long as the agent runs.
 pub async fn watch_peers(agent: Agent) {
@@ -61,20 +59,6 @@ pub async fn watch_peers(agent: Agent) {
                 }
             }
         }
-    }
-}
-
-/// Whether a peer that has not answered a question of `asked_at` is alive all the same. One that was heard lately may
-/// just have died, so it has to be heard again.
-pub(super) async fn is_heard(node: &Node, peer: &Fqdn, asked_at: Instant) -> bool {
-    let is_new = |ago: Duration| ago.saturating_add(silence::IN_FLIGHT) < asked_at.elapsed();
-    match heard::anywhere(node, peer).await {
-        Some(ago) if is_new(ago) => true,
-        Some(ago) if ago < silence::SILENT_AFTER => {
-            sleep_until(asked_at + silence::LISTEN).await;
-            heard::anywhere(node, peer).await.is_some_and(is_new)
-        }
-        _ => false,
     }
 }
 

@@ -17,10 +17,11 @@ use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::model::DiskSpec;
 use landfall_replica::image::tree::content_root_of;
 
-use super::capture::{blocking, lost_index};
+use super::capture::lost_index;
 use super::record::{PointContent, Record};
 use super::senders::Senders;
 use super::{Line, Sender, room};
+use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
 
 /// How long the other node may take for one answer.

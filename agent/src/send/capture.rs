@@ -13,16 +13,16 @@ use landfall_proto::{Class, Refusal};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::decide::disk_size;
+use crate::node::blocking::blocking;
+pub use crate::send::folder::Workshop;
 use crate::send::record::Record;
 use crate::send::room::{ROOM_KEPT, check_index};
 use crate::send::slices::open_at;
-pub use crate::send::workshop::Workshop;
 use crate::send::written::Written;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
     Baseline, ChangeSetWriter, FileStamp, HashIndex, IndexFolder, LastScan, Source, may_skip, scan, scan_ranges,
 };
-use landfall_vm::aside::{BrokeOff, aside};
 use landfall_vm::instant::{Instant, Mark, View};
 use landfall_vm::service::{FreezeMethod, Frozen, Image};
 use landfall_vm::standstill::Standstill;
@@ -311,19 +311,6 @@ pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, R
     })?;
     disk_size::check(&disk.target, disk.bytes, image.bytes)?;
     Ok(image)
-}
-
-/// Runs what blocks on disk where blocking is allowed.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
-    aside(work).await.unwrap_or_else(|BrokeOff| {
-        Err(Refusal::new(
-            Class::Failed,
-            "disk_work",
-            "work on the disk failed unexpectedly; the agent's log shows where",
-        ))
-    })
 }
 
 /// The wall clock in nanoseconds since 1970, as the times of files are.

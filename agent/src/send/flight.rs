@@ -4,12 +4,13 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::{Code, Refusal};
 use tokio::sync::mpsc;
 
-use super::capture::{blocking, discard};
+use super::capture::discard;
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::record::PointContent;
 use super::session::{Session, Trouble};
 use super::{EXTENTS_AHEAD, Line, Sender};
 use crate::decide::flight::{Back, Fate, back, fate};
+use crate::node::blocking::blocking;
 use crate::send::transfers::Turn;
 use landfall_replica::image::ChangeSetReader;
 

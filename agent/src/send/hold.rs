@@ -12,7 +12,7 @@ use super::{Line, Sender};
 use crate::decide::cycle::Cycle;
 use crate::decide::resync::{self, Indexes};
 use crate::decide::window::Ended;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use crate::send::session::{Session, Trouble};
 use landfall_api::events::Happening;
 

@@ -16,6 +16,7 @@ mod borrow;
 pub mod capture;
 mod clock;
 mod flight;
+mod folder;
 mod hold;
 mod locating;
 mod moved;
@@ -28,7 +29,6 @@ pub mod room;
 pub mod session;
 mod slices;
 mod untracking;
-mod workshop;
 pub mod written;
 
 use std::ops::Range;
@@ -49,7 +49,8 @@ use tokio::time::sleep;
 
 use crate::decide::cycle::{self, Cycle, Failure};
 use crate::node::Node;
-use crate::send::capture::{Workshop, blocking, discard};
+use crate::node::blocking::blocking;
+use crate::send::capture::{Workshop, discard};
 use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;

@@ -18,7 +18,7 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::mpsc;
 
-use super::capture::{Base, Workshop, blocking, nanos};
+use super::capture::{Base, Workshop, nanos};
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
@@ -29,6 +29,7 @@ use super::slices::{Origin, Reading};
 use super::written::{Written, set_mark};
 use super::{EXTENTS_AHEAD, Sender};
 use crate::decide::resync::Indexes;
+use crate::node::blocking::blocking;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
 use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges};

@@ -10,8 +10,8 @@ use landfall_vm::service::Image;
 use tokio::sync::watch;
 
 use super::Sender;
-use super::capture::blocking;
-use crate::replicas::files::allocated;
+use crate::keep::replicas::files::allocated;
+use crate::node::blocking::blocking;
 
 /// Shows a first copy in its sender's figures, as long as it lives.
 pub(super) struct Progress {

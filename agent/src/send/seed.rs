@@ -22,10 +22,10 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-use crate::membership::enrolment::SENDERS_FOLDER;
+use crate::cluster::membership::enrolment::SENDERS_FOLDER;
+use crate::keep::replicas::Replicas;
 use crate::node::Node;
-use crate::replicas::Replicas;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use crate::send::record::Record;
 use crate::send::slices::{Origin, open_at};
 use crate::send::written::set_mark;

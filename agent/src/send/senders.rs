@@ -18,8 +18,8 @@ use landfall_store::state::State;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::decide::sender::{self, Step};
-use crate::membership::enrolment::SENDERS_FOLDER;
 use crate::node::Node;
 use crate::node::changes::Changes;
 use crate::node::targets::control_target;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::decide::window::{self, Ended, Window};
 use crate::node::Node;
-use crate::send::capture::blocking;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_replica::image::durable;

@@ -12,12 +12,13 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
-use super::capture::{Base, Subject, Workshop, blocking, capture, lost_index};
+use super::capture::{Base, Subject, Workshop, capture, lost_index};
 use super::extent_range;
 use super::session::{Session, Trouble};
 use super::slices::{BUSY_PAUSE, BUSY_TRIES, Origin, open_at};
 use super::{Line, Sender};
 use crate::node::Node;
+use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::image::{Baseline, Ranges, scan};
 use landfall_vm::instant::{Asked, Instant, Mark};

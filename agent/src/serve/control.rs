@@ -8,25 +8,25 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Verb, vm_between};
 use landfall_proto::{Class, Refusal};
 
-use crate::cap_address;
+use crate::cluster::membership::readdressing;
+use crate::cluster::membership::renewal;
+use crate::cluster::membership::rollback;
+use crate::cluster::membership::rotation;
+use crate::cluster::owner;
 use crate::decide::proposing;
-use crate::failover::{hand_off, rehearsal, rights, sibling};
-use crate::membership::peers;
-use crate::membership::readdressing;
-use crate::membership::renewal;
-use crate::membership::rollback;
-use crate::membership::rotation;
+use crate::failover::{rehearsal, rights};
 use crate::node::Node;
+use crate::node::admission;
 use crate::node::awaiting::{await_registered, await_settings};
 use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
-use crate::node::parts::Parts;
+use crate::node::peers;
 use crate::node::reach;
 use crate::node::vm_list;
-use crate::owner;
 use crate::send::seed;
-use crate::serve::admission;
 use crate::serve::broker;
+use crate::vms::parts::Parts;
+use crate::vms::peer::{release, sibling};
 
 impl Parts {
     /// Answers one request of an authenticated caller.
@@ -69,10 +69,10 @@ impl Parts {
                     ControlAnswer::Done
                 }
                 ControlRequest::HandOff { vm, id, order, point, wish } => {
-                    let asked = hand_off::RightRequest { vm, id, order, point, wish };
-                    hand_off::answer(self, cap, asked).await
+                    let asked = release::RightRequest { vm, id, order, point, wish };
+                    release::answer(self, cap, asked).await
                 }
-                ControlRequest::Runs(vm) => hand_off::runs(self, cap, vm).await,
+                ControlRequest::Runs(vm) => release::runs(self, cap, vm).await,
                 ControlRequest::Rehearsal(_, vm) => rehearsal::answer(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
                     sibling::retain_replica(self, cap, sibling::ReturnRequest { vm, back, parent, check }).await
@@ -84,7 +84,7 @@ impl Parts {
                 ControlRequest::Abandon { vm, id, look } => sibling::abandon(self, cap, vm, id, look).await,
                 ControlRequest::GiveUp { vm, id } => sibling::give_up(self, cap, vm, id).await,
                 ControlRequest::Rights { vm, before, contested } => {
-                    rights::answer(self, cap, vm, before, contested).await
+                    rights::answer(&self.node, cap, vm, before, contested).await
                 }
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
                 _ => ControlAnswer::Refused(not_for_peers()),
@@ -135,7 +135,7 @@ impl Parts {
             | ControlRequest::Rights { .. }
             | ControlRequest::Resumed(_) => ControlAnswer::Refused(not_for_members()),
             ControlRequest::Clock => ControlAnswer::Clock(node.outside.clock.wall()),
-            ControlRequest::CouldHoldAddress => cap_address::could_hold(node),
+            ControlRequest::CouldHoldAddress => owner::could_hold(node),
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.figures(vm).await)),
             ControlRequest::AwaitSettings(revision) => await_settings(node, revision).await,
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),

@@ -1,14 +1,11 @@
 //! Accepting connections and streams, and handing each to whoever speaks its protocol.
 
-pub mod admission;
 pub mod broker;
 pub mod control;
-pub mod raft_wire;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Endpoint, Gone, Link};
@@ -27,15 +24,15 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::join;
+use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, Unfit};
-use crate::membership::enrolment::Papers;
-use crate::membership::join;
-use crate::membership::peers;
-use crate::node::Node;
+use crate::keep::receive::Receiver;
+use crate::node::admission;
 use crate::node::heard;
-use crate::node::parts::Parts;
-use crate::receive::Receiver;
-use crate::serve::raft_wire::RaftFrame;
+use crate::node::peers;
+use crate::vms::parts::Parts;
 
 /// How long a peer may take to send the request of a stream that it has opened.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
@@ -122,33 +119,13 @@ async fn streams(link: Link, services: Arc<Services>) {
         requests.spawn(async move {
             if let Err(error) = one(&link, &services, send, receive).await {
                 tracing::debug!(alpn = ?link.alpn(), from = %link.remote(), %error, "request dropped");
-                hold_against(&services.control.node, &link, &error);
+                admission::hold_against(&services.control.node, &link, &error);
             }
             drop(slot);
         });
     }
     // What was asked is done, though nobody hears the answer.
     while requests.join_next().await.is_some() {}
-}
-
-/// Tells of a frame that the other end should not have sent, or never sent, and closes the connection where it breaks
-/// the protocol.
-pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
-    if error.breaks_protocol() || matches!(error, FrameError::Late(_)) {
-        node.events.turn_away("request_refused", &who(link), &Refusal::from(error));
-    }
-    if error.breaks_protocol() {
-        link.close(Close::Protocol, &error.to_string());
-    }
-}
-
-/// How the other end is named to people: strangers by their address, for keys cost nothing to make.
-fn who(link: &Link) -> String {
-    let caller = link.caller();
-    match caller.as_ref() {
-        Caller::Stranger { .. } => link.remote().ip().to_string(),
-        caller => admission::who(caller),
-    }
 }
 
 /// Reads one request and answers it. Who asks is looked up now: the lists may have changed since the connection began.

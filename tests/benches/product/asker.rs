@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_agent::membership::join;
+use landfall_agent::cluster::membership::join;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::calls::Calls;

@@ -1,0 +1,85 @@
+//! Whom this node believes: kept in step with the committed state.
+
+use std::sync::Arc;
+
+use landfall_proto::model::{CaLine, Found, MemberList, Peer};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::consensus;
+use landfall_store::kv::Kv;
+
+use crate::cluster::membership::enrolment::{Enrolment, Papers};
+use crate::cluster::membership::raft_wire::RaftWire;
+use crate::cluster::membership::readdressing;
+use crate::node::Node;
+
+/// This node's own cluster, as certificates are judged.
+pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust {
+    ClusterTrust { cap: found.cap.clone(), cas: line.trusted(), list }
+}
+
+/// Has a node that has not applied anything yet believe whom it believed when it stopped: its own cluster as it
+/// remembers or was enrolled in it, and the paired ones by its log, whether or not the last entries count. The members
+/// so remembered.
+pub async fn at_first(
+    trust: &Trust,
+    papers: &Papers,
+    enrolment: &Enrolment,
+    kv: &Arc<dyn Kv>,
+) -> Result<MemberList, Refusal> {
+    let list = papers.members()?.unwrap_or_else(|| enrolment.members.clone());
+    let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
+    let foreseen = consensus::foresee(Arc::clone(kv), enrolment.member).await;
+    let state =
+        foreseen.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))?;
+    trust.set(TrustView { own: Some(own), peers: peer_trust(&state) });
+    Ok(list)
+}
+
+/// Keeps trust, the consensus wire and the remembered list in step with the committed state: a removed member or peer
+/// is out of every connection as soon as its removal is applied here (R11).
+///
+/// Right after a start the applied state may be older than what [`at_first`] found: nobody who was removed since is
+/// believed again meanwhile.
+pub async fn follow_lists(node: Node, wire: RaftWire, papers: Papers) {
+    if !planted::is(Bug::SnapshotBelieved) {
+        node.consensus.caught_up().await;
+    }
+    let mut states = node.consensus.watch_state();
+    let mut applied = None;
+    let mut seen: Option<(Arc<State>, CaLine)> = None;
+    loop {
+        let (state, cas) = (states.borrow_and_update().clone(), node.cas());
+        // Most entries change none of this, and everything that is replicated waits for this loop's turn.
+        let same = seen.as_ref().is_some_and(|(before, known)| *known == cas && before.shares_lists(&state));
+        if !same && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
+            let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };
+            if *node.trust.view() != view {
+                node.trust.set(view);
+            }
+            if applied != Some(list.position) {
+                applied = Some(list.position);
+                wire.set_members(list.clone());
+                readdressing::forget_listed(&node, &list);
+                if let Err(refusal) = papers.remember(&list) {
+                    tracing::warn!(%refusal, "the member list is not remembered");
+                }
+            }
+        }
+        seen = Some((state, cas));
+        if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn peer_trust(state: &State) -> Vec<ClusterTrust> {
+    let trust = |(cap, peer): (&_, &Peer)| ClusterTrust {
+        cap: Clone::clone(cap),
+        cas: peer.line.trusted(),
+        list: peer.list.clone(),
+    };
+    state.peers.iter().map(trust).collect()
+}

@@ -1,0 +1,280 @@
+//! Admitting nodes and pairing clusters: both sides of `landfall-join/1`.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::certificate;
+use landfall_proto::close::Close;
+use landfall_proto::endpoint::{DialError, Endpoint, Link};
+use landfall_proto::id::{Fqdn, NodeName, UnixMillis};
+use landfall_proto::invitation;
+use landfall_proto::level::Level;
+use landfall_proto::message::join::{Ask, BY_KEY, INVITATION_AGENTS, Invitation, JoinAnswer, JoinRequest, Welcome};
+use landfall_proto::model::{CapAddress, Command, Outcome, Peer, Ticket, TicketKind};
+use landfall_proto::trust::Distrust;
+use landfall_proto::{Class, Code, Refusal, frame};
+use landfall_store::consensus::OLDER_VERSION;
+use tokio::time::Instant;
+
+use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::{renewal, returning};
+use crate::node::Node;
+use crate::node::answers::mismatched;
+use crate::node::no_quorum::no_quorum;
+use crate::node::propose::COMMIT_DEADLINE;
+use crate::node::targets::issuers;
+use landfall_api::events::Happening;
+
+/// How long one agent may take to answer a join: a commit and a failover of the owner fit.
+const JOIN_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Agents followed from one answer to the next before giving up: an invitation names three, each may name others.
+const HOPS_MAX: usize = 8;
+
+/// The word for a ticket that this cluster does not have. Older versions have none of the number [`BY_KEY`] either.
+const UNKNOWN_TOKEN: &str = "unknown_token";
+
+/// Answers one join request that came over `link`.
+pub async fn answer(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) -> JoinAnswer {
+    match admit(node, papers, link, request).await {
+        Ok(answer) => answer,
+        Err(refusal) => {
+            let why = format!("a request to join or pair: {refusal}");
+            node.events.refuse("join_refused", &link.remote().ip().to_string(), &why);
+            JoinAnswer::Refused(refusal)
+        }
+    }
+}
+
+async fn admit(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) -> Result<JoinAnswer, Refusal> {
+    if request.ticket == BY_KEY {
+        return returning::answer(node, papers, &link.caller().key(), request.ask).await;
+    }
+    let state = node.state();
+    let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket)?;
+    if !invitation::is_proven(link.connection(), ticket.id, &ticket.secret, &request.proof)? {
+        return Err(unknown_ticket());
+    }
+    match (request.ask, &ticket.kind) {
+        (Ask::Member { node: name, fqdn, public_key, control, data, witness }, TicketKind::Join { .. }) => {
+            let TicketKind::Join { witness: invited, .. } = ticket.kind else { return Err(unknown_ticket()) };
+            if witness != invited {
+                return Err(witness_mismatch(invited));
+            }
+            if link.level() < state.level {
+                return Err(too_old(&name, link.level(), state.level));
+            }
+            let Some(authority) = papers.authority(state.ca.line.newest())? else {
+                let others = issuers(&state, node.me).map(|member| member.control);
+                return Ok(JoinAnswer::Elsewhere(others.collect()));
+            };
+            let cap = state.cap().ok_or_else(no_quorum)?;
+            let fqdn = fqdn.unwrap_or_else(|| cap.sibling(&name));
+            let key = certificate::fingerprint(&public_key);
+            let command =
+                Command::Join { ticket: ticket.id, key, node: name.clone(), fqdn: fqdn.clone(), control, data };
+            let (outcome, position) = node.proposer.commit(command).await?;
+            let Outcome::Joined(member) = outcome else {
+                return Err(mismatched("the owner"));
+            };
+            let state = node.proposer.applied(position, Instant::now() + COMMIT_DEADLINE).await?;
+            let certificate = renewal::issue(node, &authority, &fqdn, member, &public_key)?;
+            let told = format!("{name} joined as member {member}");
+            node.events.record(Happening::info("member_joined", told).node(&name));
+            Ok(JoinAnswer::Member(Box::new(Welcome {
+                member,
+                certificate,
+                found: state.found.clone().ok_or_else(no_quorum)?,
+                members: state.member_list().ok_or_else(no_quorum)?,
+                line: state.ca.line.clone(),
+                ca_keys: if witness { Vec::new() } else { papers.keys(&state.ca.line)? },
+            })))
+        }
+        (Ask::Pair { peer }, TicketKind::Pair) => {
+            let key = ca_fingerprint(&peer.ca);
+            let cap = peer.list.cap.clone();
+            let peer = Box::new(peer.known_at(state.level));
+            let command = Command::Pair { peer, ticket: Some((ticket.id, key)) };
+            node.proposer.commit(command).await?;
+            node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
+            Ok(JoinAnswer::Paired(Box::new(own_record(node)?)))
+        }
+        _ => Err(Refusal::new(
+            Class::Usage,
+            "wrong_ticket",
+            "a join token admits a node, and a pairing code pairs a cluster",
+        )
+        .remedy("use `landfall cluster join` with a token, `landfall peer accept` with a code")),
+    }
+}
+
+/// This cluster as a peer records it.
+pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
+    let state = node.state();
+    let found = state.found.clone().ok_or_else(no_quorum)?;
+    let list = state.member_list().ok_or_else(no_quorum)?;
+    let line = state.ca.line.clone();
+    Ok(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at: node.outside.clock.wall() })
+}
+
+/// Makes a ticket and the invitation that carries its secret.
+pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
+    let random = &node.outside.random;
+    let mut secret = [0; 32];
+    random.fill(&mut secret);
+    let mut id = [0; 8];
+    random.fill(&mut id);
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    let expires_at = UnixMillis(node.outside.clock.wall().0.saturating_add(ttl_ms));
+    let ticket = Ticket { id: u64::from_le_bytes(id), secret, kind, expires_at, used_by: None };
+    node.proposer.commit(Command::AddTicket(ticket.clone())).await?;
+    let state = node.state();
+    let found = state.found.as_ref().ok_or_else(no_quorum)?;
+    let invitation = Invitation {
+        ticket: ticket.id,
+        secret,
+        ca: ca_fingerprint(state.ca.line.newest()),
+        cap: found.cap.clone(),
+        agents: invited_agents(node),
+        expires_at,
+    };
+    Ok((invitation, ticket))
+}
+
+/// The agents that an invitation names: this one first, then the CAP's own addresses, which stay true when every node
+/// has gone, then data nodes before witnesses.
+fn invited_agents(node: &Node) -> Vec<SocketAddr> {
+    let state = node.state();
+    let mut members: Vec<_> = state.members.values().collect();
+    members.sort_by_key(|member| (member.id != node.me, member.witness, member.id));
+    let mut agents: Vec<SocketAddr> = members.iter().map(|member| member.control).collect();
+    let cap = state.found.iter().filter_map(|found| found.cap_address.as_ref()).flat_map(CapAddress::sockets);
+    agents.splice(1.min(agents.len())..1.min(agents.len()), cap);
+    agents.truncate(INVITATION_AGENTS);
+    agents
+}
+
+/// Asks the agents of an invitation, one after the other, until one admits or all have refused.
+pub async fn ask(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Result<JoinAnswer, Refusal> {
+    let mut agents: Vec<SocketAddr> = invitation.agents.clone();
+    let mut asked: Vec<SocketAddr> = Vec::new();
+    let mut last =
+        Refusal::new(Class::Unreachable, "nobody_answers", "none of the agents that the token or code names answers")
+            .remedy("check that this node reaches the addresses that the other cluster's agents advertise (UDP)");
+    while let Some(agent) = agents.iter().find(|agent| !asked.contains(agent)).copied() {
+        if asked.len() >= HOPS_MAX {
+            break;
+        }
+        asked.push(agent);
+        match ask_one(endpoint, agent, invitation, ask).await {
+            Ok(JoinAnswer::Elsewhere(others)) => agents.extend(others),
+            Ok(JoinAnswer::Refused(refusal)) if !refusal.is_retryable() => return Err(refusal),
+            Ok(JoinAnswer::Refused(refusal)) => last = refusal,
+            Ok(answer) => return Ok(answer),
+            // Another cluster at one of the addresses says more than silence at the others.
+            Err(_) if Code::of(&last) == Some(Code::OtherCluster) => {}
+            Err(refusal) => last = refusal,
+        }
+    }
+    Err(last)
+}
+
+/// Asks one agent, proving on this connection that the invitation's secret is known.
+async fn ask_one(
+    endpoint: &Endpoint,
+    agent: SocketAddr,
+    invitation: &Invitation,
+    ask: &Ask,
+) -> Result<JoinAnswer, Refusal> {
+    let dialled = endpoint.dial_join(agent, &invitation.cap, invitation.ca).await;
+    let link = dialled.map_err(|error| not_reached(agent, &error, invitation, ask))?;
+    let proof = invitation::proof(link.connection(), invitation.ticket, &invitation.secret)?;
+    let ask = match ask.clone() {
+        Ask::Pair { peer } => Ask::Pair { peer: Box::new(peer.known_at(link.level())) },
+        member @ Ask::Member { .. } => member,
+    };
+    let request = JoinRequest { ticket: invitation.ticket, proof, ask };
+    let lost = |error: &dyn Display| silent(agent, error);
+    let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| lost(&error))?;
+    let most = Alpn::Join.frame_max();
+    let answer = frame::exchange(&mut send, &mut receive, &request, most, JOIN_DEADLINE).await;
+    link.close(Close::Done, "done");
+    match answer.map_err(|error| lost(&error))? {
+        JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == UNKNOWN_TOKEN => {
+            let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
+            Ok(JoinAnswer::Refused(Refusal::new(Class::Refused, "older_version", message).remedy("upgrade it first")))
+        }
+        answer => Ok(answer),
+    }
+}
+
+/// Why there is no connection to `agent`: where it is of another cluster than the invitation's, only a new one helps.
+fn not_reached(agent: SocketAddr, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
+    let DialError::Untrusted { distrust, .. } = error else {
+        return match invitation.ticket {
+            BY_KEY => Refusal::new(Class::Unreachable, "nobody_answers", error.to_string()).field("address").remedy(
+                "check the address (`advertise` in that node's file), that its agent runs, and that UDP passes",
+            ),
+            _ => silent(agent, error),
+        };
+    };
+    if matches!(distrust, Distrust::Expired | Distrust::NotValidYet) {
+        return silent(agent, error);
+    }
+    if invitation.ticket == BY_KEY {
+        let message = format!("{agent} does not belong to the cluster {}: {distrust}", invitation.cap);
+        return Refusal::new(Class::Refused, Code::OtherCluster.word(), message)
+            .field("address")
+            .remedy("give the address that a node of that cluster announces now (`advertise` in its file)");
+    }
+    let (field, command) = match ask {
+        Ask::Member { .. } => ("token", "landfall token create"),
+        Ask::Pair { .. } => ("code", "landfall peer invite"),
+    };
+    let message =
+        format!("{agent} does not belong to the cluster {} that made this {field}: {distrust}", invitation.cap);
+    Refusal::new(Class::Refused, Code::OtherCluster.word(), message)
+        .field(field)
+        .remedy(format!("make a new {field} on a node of the right cluster: `{command}`"))
+}
+
+fn silent(agent: SocketAddr, error: &dyn Display) -> Refusal {
+    Refusal::new(Class::Unreachable, "nobody_answers", format!("{agent}: {error}")).remedy(
+        "check that this node reaches the addresses that the other cluster's agents advertise (UDP), and that the \
+         clocks agree",
+    )
+}
+
+/// A wrong ticket and a wrong proof give the same answer: nobody learns anything by guessing.
+fn unknown_ticket() -> Refusal {
+    Refusal::new(Class::Refused, UNKNOWN_TOKEN, "this token or code is unknown: it was revoked, or it has expired")
+        .field("token")
+        .remedy("make a new one with `landfall token create` or `landfall peer invite`")
+}
+
+/// The cluster has committed what the program on `node` cannot read.
+fn too_old(node: &NodeName, speaks: Level, needs: Level) -> Refusal {
+    let message =
+        format!("{node} runs a version of Landfall that speaks level {speaks}, but this cluster needs level {needs}");
+    Refusal::new(Class::Refused, OLDER_VERSION, message)
+        .field("version")
+        .remedy("install the version that `landfall cluster status` shows for the members, then join again")
+}
+
+fn witness_mismatch(invited: bool) -> Refusal {
+    let message = match invited {
+        true => "the token admits a witness, but this node's file has witness = false",
+        false => "the token admits a node that hosts VMs, but this node's file has witness = true",
+    };
+    Refusal::new(Class::Refused, "witness_mismatch", message)
+        .field("witness")
+        .remedy("change the node's file, or make another token: `landfall token create`, for a witness with --witness")
+}
+
+/// What a joining node is known as before it has a name in a certificate.
+pub fn fqdn_of(cap: &Fqdn, configured: Option<&Fqdn>, node: &NodeName) -> Fqdn {
+    configured.cloned().unwrap_or_else(|| cap.sibling(node))
+}

@@ -1,0 +1,149 @@
+//! Nodes that come back, and are known by their key: without a ticket, over `landfall-join/1`.
+//!
+//! A member whose certificate has ended, or whose CA was retired while it was off, gets a new certificate from any node
+//! that hosts VMs. It shows its key alone, and may ask for nothing else that way. So an expired certificate is never
+//! accepted anywhere, in consensus neither, though the member list identifies its node: the renewal needs no quorum, and
+//! without a node that hosts VMs no majority could elect an owner. What keeps a removed member out is that no list has
+//! its key.
+//!
+//! Both sides exchange their present addresses, so that nodes that have all moved find each other again.
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::certificate;
+use landfall_proto::id::Fingerprint;
+use landfall_proto::message::join::{Ask, Invitation, JoinAnswer, Welcome};
+use landfall_proto::model::{MemberList, Peer};
+use landfall_proto::redirects::NodeAddresses;
+use landfall_proto::trust::TrustView;
+use landfall_proto::{Class, Refusal};
+
+use crate::cluster::membership::believing::own_trust;
+use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::{join, readdressing, renewal};
+use crate::node::Node;
+use crate::node::answers::mismatched;
+use crate::node::no_quorum::no_quorum;
+use crate::node::peers;
+
+/// Answers a node that has proven to have `key`.
+pub async fn answer(node: &Node, papers: &Papers, key: &Fingerprint, ask: Ask) -> Result<JoinAnswer, Refusal> {
+    match ask {
+        Ask::Member { public_key, control, data, .. } if certificate::fingerprint(&public_key) == *key => {
+            let welcome = readmit(node, papers, key, &public_key, NodeAddresses { control, data })?;
+            Ok(JoinAnswer::Member(Box::new(welcome)))
+        }
+        Ask::Member { .. } => Err(unlisted()),
+        Ask::Pair { peer } => follow_peer(node, key, *peer).await,
+    }
+}
+
+/// What a member needs to go on. The list is the one by which this node judges certificates: a cluster without a quorum
+/// may not have applied a newer one.
+fn readmit(
+    node: &Node,
+    papers: &Papers,
+    key: &Fingerprint,
+    public_key: &[u8],
+    at: NodeAddresses,
+) -> Result<Welcome, Refusal> {
+    let view = node.trust.view();
+    let own = view.own.as_ref().ok_or_else(no_quorum)?;
+    let member = own.list.by_key(key).ok_or_else(unlisted)?;
+    if member.id == node.me {
+        let remedy = "give the address of another member";
+        return Err(Refusal::invalid("address", &format!("{} of {} itself", at.control, node.name), remedy));
+    }
+    let enrolment = papers.enrolment(&node.name)?.ok_or_else(no_quorum)?;
+    readdressing::redirect(node, member, at);
+    let line = node.cas();
+    let certificate = match papers.authority(line.newest())? {
+        Some(authority) => renewal::issue(node, &authority, &member.fqdn, member.id, public_key)?,
+        // A witness issues none: the caller keeps its own.
+        None => Vec::new(),
+    };
+    let members = own.list.members.iter().map(|member| readdressing::present(node, member)).collect();
+    let members = MemberList { members, ..own.list.clone() };
+    Ok(Welcome { member: member.id, certificate, found: enrolment.found, members, line, ca_keys: Vec::new() })
+}
+
+/// Takes in the member list of a paired cluster, of which a node has this key, and answers with this cluster's.
+async fn follow_peer(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinAnswer, Refusal> {
+    let cap = &peer.list.cap;
+    let paired = node.trust.view().peers.iter().any(|known| known.cap == *cap && known.list.by_key(key).is_some());
+    if !paired {
+        return Err(unlisted());
+    }
+    if let Err(refusal) = peers::relist(node, peer.list).await {
+        // Its owner sends the list again until it is committed here.
+        tracing::debug!(%refusal, "the peer's member list is not committed");
+    }
+    Ok(JoinAnswer::Paired(Box::new(join::own_record(node)?)))
+}
+
+fn unlisted() -> Refusal {
+    let message = "this node's key is not on the member list: the node was removed, or it belongs to another cluster";
+    Refusal::new(Class::Refused, "not_a_member", message).field("key").remedy(
+        "to admit it again, run `landfall cluster leave --force` there, then `landfall cluster join TOKEN` with a new \
+         token",
+    )
+}
+
+/// Asks the nodes that host VMs, one after the other, for what this member needs to go on. By its key alone.
+pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
+    let view = node.trust.view();
+    let own = view.own.as_ref().ok_or_else(no_quorum)?;
+    let identity = node.calls.endpoint(Alpn::Join).identity();
+    let NodeAddresses { control, data } = readdressing::own_addresses(node);
+    let ask = Ask::Member {
+        node: node.name.clone(),
+        fqdn: node.config.fqdn.clone(),
+        public_key: identity.key().public_key().to_vec(),
+        control,
+        data,
+        witness: node.config.witness,
+    };
+    let ca = ca_fingerprint(node.cas().newest());
+    let mut last = Refusal::new(Class::Unreachable, "nobody_issues", "no node that hosts VMs answers")
+        .remedy("start one (`landfall node list` shows them); the certificate is then requested again automatically");
+    for member in own.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
+        let at = readdressing::present(node, member).control;
+        let invitation = Invitation::by_key(own.cap.clone(), ca, at);
+        match join::ask(node.calls.endpoint(Alpn::Join), &invitation, &ask).await {
+            Ok(JoinAnswer::Member(welcome)) if !welcome.certificate.is_empty() => return Ok(*welcome),
+            Ok(JoinAnswer::Member(_)) => last.message = format!("{} does not have the CA's key", member.node),
+            Ok(_) => last = mismatched(member.node.as_str()),
+            Err(refusal) => last = refusal,
+        }
+    }
+    Err(last)
+}
+
+/// Goes on with what `welcome` brings; refused where that is another member's.
+pub fn take_in(node: &Node, papers: &Papers, welcome: Welcome) -> Result<(), Refusal> {
+    let enrolment = papers.enrolment(&node.name)?.ok_or_else(no_quorum)?;
+    if welcome.member != enrolment.member || welcome.found != enrolment.found {
+        let message =
+            format!("the token belongs to another cluster: this node is a member of {}", enrolment.found.cluster);
+        return Err(Refusal::new(Class::Refused, "other_cluster", message).field("token").remedy(
+            "make the token in this node's cluster; if that has removed this node, run `landfall cluster leave \
+             --force` here first",
+        ));
+    }
+    let members = welcome.members.members.clone();
+    if !welcome.certificate.is_empty() {
+        renewal::come_back(node, papers, welcome)?;
+    }
+    // The state that this node has applied may be older than what it received.
+    let view = node.trust.view();
+    if let Some(own) = &view.own {
+        for member in members.iter().filter(|member| member.id != node.me) {
+            if let Some(known) = own.list.by_key(&member.key) {
+                readdressing::redirect(node, known, readdressing::listed(member));
+            }
+        }
+        let own = own_trust(&enrolment.found, &node.cas(), own.list.clone());
+        node.trust.set(TrustView { own: Some(own), peers: view.peers.clone() });
+    }
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! Holding the address while this node acts as the owner.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use landfall_proto::Refusal;
+use landfall_proto::id::Term;
+use landfall_proto::seam::Time;
+
+use super::without_address;
+use crate::cap_address::Hold;
+use crate::cap_address::holding::CapAddressKeeper;
+use crate::decide::cap_address;
+use crate::node::Node;
+use crate::node::lease::{GiveBack, Tenure};
+
+impl CapAddressKeeper {
+    /// Holds the address as long as `node` acts as the owner, until the task is dropped.
+    async fn follow(self: Arc<Self>, node: Node) {
+        let (lease, clock) = (self.lease, Arc::clone(&node.outside.clock));
+        let mut tenures = node.owner.watch();
+        let mut begun: Option<(Term, Time)> = None;
+        loop {
+            let tenure: Option<Tenure> = *tenures.borrow_and_update();
+            match tenure {
+                Some(Tenure { term, ends_at, vacant, .. }) => {
+                    // Seen for the first time, its election is over.
+                    let from = match begun {
+                        Some((known, from)) if known == term => from,
+                        // The one before has given it back.
+                        _ if vacant => clock.now(),
+                        _ => cap_address::taken_from(clock.now(), lease),
+                    };
+                    begun = Some((term, from));
+                    self.orders.renew(Hold { t0: cap_address::asked_at(ends_at, lease), from });
+                }
+                None if begun.take().is_some() => drop(self.orders.drop_address()),
+                None => {}
+            }
+            if tenures.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Holds the address while `node` acts as the owner, and keeps the node from being that while it could not, until the
+/// task is dropped.
+pub async fn hold_address(node: Node) {
+    if let Some(keeper) = node.cap_address.clone() {
+        node.owner.gives_back(Arc::<CapAddressKeeper>::clone(&keeper));
+        let standing = keeper.watch();
+        tokio::join!(keeper.follow(node.clone()), without_address::stand_back(standing, node));
+    }
+}
+
+#[async_trait]
+impl GiveBack for CapAddressKeeper {
+    async fn give_back(&self, _: Term) -> Result<(), Refusal> {
+        self.give_up().await
+    }
+}

@@ -1,0 +1,139 @@
+//! Giving the CAP to another node: in good order, so that nobody has to find out that the owner is gone.
+//!
+//! The owner stops acting and gives back what it holds; waits until whatever it did before is surely out; commits that
+//! it gives the CAP up, so that nothing of its term is carried out any more; then gives the consensus lead to the next
+//! node (`store/src/consensus/yielding.rs`), which claims the CAP. At no instant two may act: the old owner has stopped
+//! before anything else happens, and acts again only after a claim of its own.
+//!
+//! Nobody acts for about 0.1 s, instead of the 2.5 to 3 s that an election takes. If the successor does not claim the
+//! CAP, the old owner does not stand for a lease, so that another node can be elected; the command reports who owns
+//! the CAP then.
+
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::{MemberId, Term};
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::seam::Time;
+use landfall_proto::{Class, Refusal};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use crate::decide::succession::{self, Heir};
+use crate::decide::voters;
+use crate::node::Node;
+use crate::node::lease::orders::Order;
+use crate::node::no_quorum::no_quorum;
+use crate::node::sight;
+use crate::node::targets::control_target;
+use landfall_api::events::Happening;
+
+/// How long the next owner may take until it answers that it acts, once it has claimed the CAP.
+const ACTS_DEADLINE: Duration = Duration::from_secs(2);
+
+/// The pause between two questions whether the next owner acts.
+const ACTS_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A hand-over that has come about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HandedOver {
+    /// Who owns the CAP now.
+    pub owner: MemberId,
+    /// Its term.
+    pub term: Term,
+    /// How long nobody acted, at most: until the old owner was notified that the new one acts.
+    pub gap: Duration,
+}
+
+/// Hands the CAP, which this node owns, to `to`, or to whichever node is best; refused, with nothing changed, where an
+/// operator should not give it to that node.
+pub async fn order(node: &Node, to: Option<MemberId>) -> Result<HandedOver, Refusal> {
+    let own = node.owner.acting().ok_or_else(no_quorum)?;
+    if to == Some(node.me) {
+        return Ok(HandedOver { owner: node.me, term: own, gap: Duration::ZERO });
+    }
+    let heirs = heirs(node);
+    let heir = match to {
+        Some(to) => {
+            let named = heirs.iter().find(|heir| heir.member == to);
+            let named = named.ok_or_else(|| Refusal::not_found("node", &to.to_string()))?;
+            succession::check(named)?;
+            named
+        }
+        None => succession::best(&heirs).ok_or_else(nobody)?,
+    };
+    give(node, heir, &heirs).await
+}
+
+/// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, where that one cannot own
+/// it.
+pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<HandedOver, Refusal> {
+    succession::check_able(heir)?;
+    let to = heir.member;
+    if !heir.votes {
+        let _grouping = node.proposer.grouping().lock().await;
+        let next = voters::instead(&node.consensus.status().voters, node.me, to, heirs);
+        node.consensus.change_voters(next).await.map_err(|error| error.refusal())?;
+    }
+    let (answer, answered) = oneshot::channel();
+    node.owner.orders.place(Order { to, at: node.outside.clock.now(), answer })?;
+    let (owner, term, stopped) = answered.await.map_err(|_| no_quorum())??;
+    let gap = acts(node, owner, term).await.since(stopped);
+    let name = |member| node.state().members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
+    if owner != to {
+        let message = format!("{} did not take over the CAP: {} owns it now, in term {term}", name(to), name(owner));
+        return Err(Refusal::new(Class::Failed, "not_taken_over", message)
+            .field("node")
+            .remedy("try again, or name another node; `landfall node list` shows their states"));
+    }
+    let told =
+        format!("{} owns the CAP now: no node acted as the owner for at most {} ms", name(owner), gap.as_millis());
+    node.events.record(Happening::info("cap_handed_over", told).with("term", &term).with("gap_ms", &gap.as_millis()));
+    Ok(HandedOver { owner, term, gap })
+}
+
+/// When `owner` is known to act under `term`, or as late as it is waited for.
+async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
+    let deadline = Instant::now() + ACTS_DEADLINE;
+    let target = control_target(&node.state(), owner).filter(|_| owner != node.me);
+    while Instant::now() < deadline {
+        let acts = match &target {
+            None => node.owner.acting() >= Some(term),
+            Some(target) => {
+                let asked = node.calls.call(target, Alpn::Control, &ControlRequest::Confirm, ACTS_DEADLINE).await;
+                matches!(asked, Ok(ControlAnswer::Confirmed { term: acting, .. }) if acting >= term)
+            }
+        };
+        if acts {
+            break;
+        }
+        sleep(ACTS_INTERVAL).await;
+    }
+    node.outside.clock.now()
+}
+
+fn nobody() -> Refusal {
+    Refusal::new(Class::Refused, "no_heir", "no other node can own the CAP now")
+        .remedy("another node that hosts VMs must be up, vote, and not be drained; `landfall node list` shows them")
+}
+
+/// Every other member as a next owner.
+pub fn heirs(node: &Node) -> Vec<Heir> {
+    let (state, status, live) = (node.state(), node.consensus.status(), sight::live(node));
+    let (down, quarantined) = (node.down.borrow(), node.quarantines.held());
+    state
+        .members
+        .values()
+        .filter(|member| member.id != node.me)
+        .map(|member| Heir {
+            member: member.id,
+            node: member.node.clone(),
+            witness: member.witness,
+            drained: state.drained.contains(&member.id),
+            quarantined: quarantined.contains_key(&member.id),
+            up: live.get(&member.id) == Some(&true) && !down.contains_key(&member.id),
+            votes: status.voters.contains(&member.id),
+            lag: status.followers.get(&member.id).filter(|seen| seen.matched.is_some()).map(|seen| seen.lag),
+        })
+        .collect()
+}

@@ -1,0 +1,257 @@
+//! Looking after silent nodes, as the owner: asking, convicting, and giving their replicas a new home.
+//!
+//! The loop never waits for an answer: one that is late takes this machine for the one that stood still, and accuses
+//! nobody.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::MemberId;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest, StagingFaults};
+use landfall_proto::model::{Command, Replica};
+use landfall_proto::seam::Time;
+use landfall_store::State;
+use tokio::sync::watch;
+
+use crate::cluster::owner::notices::Notices;
+use crate::decide::node_loss::DownSince;
+use crate::decide::node_loss::{self, Watch};
+use crate::decide::placement::{self, NodeState, PlacementRequest};
+use crate::decide::rehoming::{self, Nodes, Patience, Rehome, Unable};
+use crate::node::Node;
+use crate::node::assignment;
+use crate::node::peers;
+use crate::node::reach;
+use crate::node::sight;
+use crate::node::targets::control_target;
+use landfall_api::events::Happening;
+
+/// How often the owner looks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a direct probe may take, and a probe on the owner's behalf.
+const PROBE_DEADLINE: Duration = Duration::from_millis(1_000);
+
+/// How often each live receiver is asked whether it can still stage.
+const STORAGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What separates this choice from every other one of an owner.
+const DRAW: &str = "landfall 2026 new home draw";
+
+/// Watches over the members for as long as this agent owns the CAP.
+pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
+    let mut rhythm = node.rhythm(CHECK_INTERVAL);
+    let (mut watch, mut storage, mut questions) = (Watch::default(), Storage::default(), Questions::new());
+    let notices = Notices::new(node.tasks.clone());
+    loop {
+        tokio::select! {
+            biased;
+            _ = rhythm.tick() => {}
+            () = verdict_due(&node, &watch) => {}
+            Some(answer) = questions.next() => {
+                let now = node.outside.clock.now();
+                match answer {
+                    Answer::Suspect { member, asked, reached } => watch.answered(now, member, asked, reached),
+                    Answer::Receiver { member, faults } => storage.heard(now, member, &faults),
+                }
+                continue;
+            }
+        }
+        if node.owner.acting().is_none() {
+            (watch, storage, questions) = (Watch::default(), Storage::default(), Questions::new());
+            down.send_if_modified(|down| !std::mem::take(down).is_empty());
+            node.owning().await;
+            continue;
+        }
+        let state = node.state();
+        let settings = state.resolved_settings();
+        let live = sight::live(&node);
+        let silent_since = sight::silent_since(&node);
+        let now = node.outside.clock.now();
+        for member in watch.tick(now, &live, &silent_since, settings.node_down_after) {
+            let (node, live) = (node.clone(), live.clone());
+            let reached = async move { ask(&node, member, &live).await };
+            questions.push(reached.map(move |reached| Answer::Suspect { member, asked: now, reached }).boxed());
+        }
+        publish(&node, &state, &watch, &down);
+        for member in storage.due(now, &state, &live) {
+            let (node, state) = (node.clone(), Arc::clone(&state));
+            let faults = async move { staging_faults(&node, &state, member).await };
+            questions.push(faults.map(move |faults| Answer::Receiver { member, faults }).boxed());
+        }
+        let patience =
+            Patience { down_after: settings.node_down_after, without_copy: settings.rehome_without_copy_after };
+        let nodes = Nodes {
+            up: live.iter().filter(|(_, live)| **live).map(|(member, _)| *member).collect(),
+            down: down.borrow().clone(),
+            unable: storage.unable.clone(),
+            quarantined: node.quarantines.held().into_keys().collect(),
+        };
+        // One that is failed over stays: its node, however silent, may run it. One whose disks are still to be taken in
+        // stays where these are.
+        let stays = |vm| state.promotions.contains(vm) || state.returns.contains(vm);
+        for replica in state.replicas.values().filter(|replica| !stays(&replica.vm.id)) {
+            let now = node.outside.clock.now();
+            if let Some(rehome) = rehoming::rehome(replica, &nodes, patience, now) {
+                carry_out(&node, &state, replica, rehome, &notices).await;
+            }
+        }
+    }
+}
+
+/// Returns in the moment in which a node's time is over, rather than at the next look.
+async fn verdict_due(node: &Node, watch: &Watch) {
+    match watch.next_verdict(node.state().resolved_settings().node_down_after) {
+        Some(at) => tokio::time::sleep(at.since(node.outside.clock.now())).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// What was asked and is not answered yet: a question for each silent member, and one for each that receives replicas.
+type Questions = FuturesUnordered<BoxFuture<'static, Answer>>;
+
+/// What came of a question.
+enum Answer {
+    /// Whether anybody reached a member that is suspected.
+    Suspect { member: MemberId, asked: Time, reached: bool },
+    /// What a receiver cannot stage.
+    Receiver { member: MemberId, faults: StagingFaults },
+}
+
+/// Whether anybody reaches `suspect`: this node, or up to two others for it.
+async fn ask(node: &Node, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> bool {
+    let state = node.state();
+    let direct = reach::probe(node, suspect);
+    let proxies = node_loss::proxies(node.me, suspect, live);
+    let others = proxies.into_iter().filter_map(|proxy| control_target(&state, proxy)).map(|target| async move {
+        let request = ControlRequest::ProbeFor(suspect);
+        let call = node.calls.call(&target, Alpn::Control, &request, PROBE_DEADLINE);
+        matches!(call.await, Ok(ControlAnswer::Reached(true)))
+    });
+    let (direct, others) = tokio::join!(direct, join_all(others));
+    direct || others.contains(&true)
+}
+
+fn publish(node: &Node, state: &State, watch: &Watch, down: &watch::Sender<DownSince>) {
+    let fresh: DownSince =
+        state.members.keys().filter_map(|member| Some((*member, watch.down_since(*member)?))).collect();
+    down.send_if_modified(|down| {
+        for member in fresh.keys().filter(|member| !down.contains_key(member)) {
+            if let Some(member) = state.members.get(member) {
+                let told = format!("{} is considered lost: no node reaches it", member.node);
+                node.events.record(Happening::critical("node_down", told).node(&member.node));
+            }
+        }
+        let changed = *down != fresh;
+        *down = fresh.clone();
+        changed
+    });
+}
+
+/// What receivers that answer cannot stage, and since when.
+#[derive(Default)]
+struct Storage {
+    asked: Option<Time>,
+    unable: BTreeMap<MemberId, Unable>,
+}
+
+impl Storage {
+    /// The receivers that are to be asked now.
+    fn due(&mut self, now: Time, state: &State, live: &BTreeMap<MemberId, bool>) -> BTreeSet<MemberId> {
+        if self.asked.is_some_and(|at| now.since(at) < STORAGE_INTERVAL) {
+            return BTreeSet::new();
+        }
+        self.asked = Some(now);
+        let receivers: BTreeSet<_> = with_copies(state).filter(|member| live.get(member) == Some(&true)).collect();
+        self.unable.retain(|member, _| receivers.contains(member));
+        receivers
+    }
+
+    fn heard(&mut self, now: Time, member: MemberId, faults: &StagingFaults) {
+        let unable = self.unable.entry(member).or_default();
+        let before = unable.clone();
+        unable.heard(faults, now);
+        for (storage, why) in faults.storage.iter().filter(|(name, _)| !before.storage.contains_key(name)) {
+            tracing::warn!(%member, %storage, why, "a receiver cannot store anything");
+        }
+        for (vm, why) in faults.replicas.iter().filter(|(vm, _)| !before.replicas.contains_key(vm)) {
+            tracing::warn!(%member, %vm, why, "a receiver cannot stage a replica");
+        }
+    }
+}
+
+/// The members that receive replicas or have copies of them.
+fn with_copies(state: &State) -> impl Iterator<Item = MemberId> {
+    state.replicas.values().flat_map(|replica| replica.in_sync.iter().copied().chain([replica.receiver()]))
+}
+
+/// What `member` says that it cannot stage. One that does not answer is gossip's business, not this one's.
+async fn staging_faults(node: &Node, state: &State, member: MemberId) -> StagingFaults {
+    let Some(target) = control_target(state, member) else { return StagingFaults::default() };
+    match node.calls.call(&target, Alpn::Control, &ControlRequest::Probe, PROBE_DEADLINE).await {
+        Ok(ControlAnswer::Alive { faults }) => faults,
+        _ => StagingFaults::default(),
+    }
+}
+
+async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome, notices: &Notices) {
+    let (vm, epoch) = (replica.vm.id, replica.epoch);
+    let command = match rehome {
+        Rehome::Assign(to) => Command::Assign { vm, epoch, to },
+        Rehome::Seed { instead_of } => match new_home(node, state, replica, instead_of) {
+            Some(to) => Command::Seed { vm, epoch, to },
+            None => return,
+        },
+    };
+    let Some(term) = node.owner.acting() else { return };
+    match node.proposer.commit_here(None, term, command).await {
+        Ok((Ok(_), position)) => {
+            let Ok(state) = node.proposer.applied(position, tokio::time::Instant::now() + PROBE_DEADLINE).await else {
+                return;
+            };
+            let Some(replica) = state.replicas.get(&vm) else { return };
+            let Ok(at) = assignment::location(&state, replica) else { return };
+            let told = match rehome {
+                Rehome::Assign(_) => format!("the replica of {} is taken over by {}", replica.vm.name, at.node),
+                Rehome::Seed { .. } => format!(
+                    "no node with a copy of the replica of {} answers: {} is filled from the primary",
+                    replica.vm.name, at.node
+                ),
+            };
+            node.events.record(Happening::warning("replica_rehomed", told).vm(vm).node(&at.node));
+            if !node.config.testing.drop_moved_notices {
+                // Beside this loop: one that waits for a silent peer would be late, and then accuse no one.
+                let (node, primary) = (node.clone(), replica.primary.clone());
+                let announced = Arc::clone(&state);
+                let sent = notices.send(async move {
+                    peers::announce_moved(&node, &announced, &primary, peers::moved(vm, at)).await;
+                });
+                if !sent {
+                    tracing::info!(%vm, "too many notices are under way: the primary asks the CAP instead");
+                }
+            }
+        }
+        Ok((Err(refusal), _)) | Err(refusal) => tracing::info!(%vm, %refusal, "re-homing not committed"),
+    }
+}
+
+/// A node that can be filled: drawn like a new placement, from the same candidates.
+fn new_home(node: &Node, state: &State, replica: &Replica, instead_of: MemberId) -> Option<MemberId> {
+    let mut candidates = sight::candidates(node, replica.vm.id);
+    for candidate in &mut candidates {
+        if candidate.member == instead_of {
+            candidate.state = NodeState::Down;
+        }
+    }
+    let request = PlacementRequest::of(replica, Some(instead_of));
+    let (chosen, passed_over) = placement::choose(&candidates, &request, sight::draw(state, replica.vm.id, DRAW));
+    if chosen.is_none() {
+        tracing::warn!(vm = %replica.vm.id, ?passed_over, "no node can be filled");
+    }
+    chosen
+}

@@ -1,0 +1,18 @@
+//! The owner's duties, standing for election, and changing the owner. The lease itself is in `node::lease`.
+
+pub mod draining;
+pub mod farewells;
+pub mod flapping;
+pub mod levels;
+pub mod loss;
+pub mod notices;
+
+mod address;
+mod change;
+mod standing;
+mod without_address;
+
+pub use address::hold_address;
+pub use change::{HandedOver, give, heirs, order};
+pub use standing::{hears, stand_when_due};
+pub use without_address::could_hold;

@@ -1,0 +1,59 @@
+//! Why nothing is taken for a replica that is received here.
+
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use landfall_store::state::KEEP_OR_CANCEL;
+
+use crate::decide::health::{RETURNING, failed_return};
+use crate::node::Node;
+use landfall_api::shapes::Utc;
+
+/// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
+pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
+    if state.returns.contains(&replica.vm.id) {
+        if let Some(fault) =
+            failed_return(node.runs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).get(&replica.vm.id))
+        {
+            return Some(fault);
+        }
+        let message = format!("the disks that {} had here are being made a replica", replica.vm.name);
+        return Some(
+            Refusal::new(Class::Unreachable, RETURNING, message)
+                .remedy("no action is needed: this is retried automatically"),
+        );
+    }
+    state.promotions.get(&replica.vm.id).map(|_| {
+        Refusal::new(
+            Class::Refused,
+            Code::FailedOver.word(),
+            format!("{} is failed over to this cluster", replica.vm.name),
+        )
+        .field("vm")
+        .remedy(KEEP_OR_CANCEL)
+    })
+}
+
+/// Why nothing is taken for it where replication is stopped or paused.
+pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
+    let stopped = replica.stopped.as_ref().map(|stop| {
+        Refusal::new(
+            Class::Refused,
+            "replication_stopped",
+            format!("replication of {} is stopped: {stop:?}", replica.vm.name),
+        )
+        .remedy(format!(
+            "run `landfall authorization add {} --storage {} --trust-group {}` in the replica's cluster, or pair the \
+             clusters again",
+            replica.primary, replica.storage, replica.trust_group
+        ))
+    });
+    stopped.or_else(|| replica.paused.map(|since| paused(replica, since)))
+}
+
+fn paused(replica: &Replica, since: UnixMillis) -> Refusal {
+    let message = format!("{} is paused at the replica since {}", replica.vm.name, Utc::from(since));
+    Refusal::new(Class::Refused, Code::PausedAtReplica.word(), message)
+        .remedy(format!("to continue, run `landfall vm resume {}` in the replica's cluster", replica.vm.id))
+}

@@ -1,0 +1,42 @@
+//! What a refused sender gets as an answer: if it came to the wrong node, the address of the right one.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::data::DataAnswer;
+use landfall_proto::model::Replica;
+use landfall_store::state::State;
+
+use super::{Admitted, Receiver};
+use crate::node::assignment;
+
+impl Receiver {
+    pub(super) fn tell_refused(&self, primary: &Fqdn, vm: VmId, refusal: &Refusal) {
+        let told = Refusal { message: format!("data of {vm}: {}", refusal.message), ..refusal.clone() };
+        self.node.events.turn_away("session_refused", primary.as_str(), &told);
+    }
+
+    /// A refusal as the sender should take it: one for being at the wrong place says where the right one is.
+    pub(super) fn refusal_of(&self, admitted: &Admitted, refusal: Refusal) -> DataAnswer {
+        let state = self.node.state();
+        let moved = state
+            .replicas
+            .get(&admitted.vm)
+            .filter(|replica| replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment)
+            .and_then(|replica| self.elsewhere(&state, replica));
+        match moved {
+            Some(to) => DataAnswer::Moved(to),
+            None => {
+                self.tell_refused(&admitted.primary, admitted.vm, &refusal);
+                DataAnswer::Refused(refusal)
+            }
+        }
+    }
+
+    /// Where a replica is received, as a sender is told. A node whose file drops the notices says it in no way, so that
+    /// the sender must ask the CAP.
+    pub(super) fn elsewhere(&self, state: &State, replica: &Replica) -> Option<Location> {
+        let silent = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
+        if silent { None } else { assignment::location(state, replica).ok() }
+    }
+}

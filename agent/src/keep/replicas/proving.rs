@@ -1,0 +1,268 @@
+//! Reads points back and verifies them: on request, before a failover, and for `scrubbing`.
+//!
+//! What is damaged is repaired out of another copy (`mending`); else it is marked with every point that shows it, told
+//! as a critical event, and cannot be failed over to. A point is read beside replication, which goes on: it is pinned
+//! meanwhile. Every node does so that has a copy.
+//!
+//! A damaged point stays listed as such until retention takes it, so that an operator sees why it cannot be had. A
+//! point whose overlay cannot be opened is read back immediately, because nothing can be built upon that overlay.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::ProofFigures;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::keep::replicas::Replicas;
+use crate::keep::replicas::readings::{Proven, Reading};
+use crate::node::blocking::blocking;
+use landfall_api::events::Happening;
+use landfall_replica::folder::proofs::Damage;
+
+/// How often it is looked whether a point is due to be read back.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a slow reading looks whether it is still wanted.
+const PACE_BYTES: u64 = 1 << 20;
+
+/// How fast a point is read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Pace {
+    /// As fast as the disk gives it: somebody waits.
+    Full,
+    /// So many bytes a second.
+    Slow(u64),
+}
+
+impl Replicas {
+    /// Begins to read a point back, the newest where none is named, or says how far that is where it has begun. With
+    /// `begin` false it only says.
+    pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
+        let found = self.proving.0.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).cloned();
+        let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
+        match named.filter(|found| !begin || !found.is_over()) {
+            Some(found) => found.figures(),
+            None if !begin => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
+            None => {
+                let state = self.node().state();
+                let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+                let reading = self.begin_reading(replica, point, Pace::Full).await?;
+                reading.figures()
+            }
+        }
+    }
+
+    pub(super) async fn begin_reading(
+        &self,
+        replica: &Replica,
+        point: Option<u64>,
+        pace: Pace,
+    ) -> Result<Arc<Reading>, Refusal> {
+        let store = self.store(replica).await?;
+        let (pinned, known) = {
+            let store = store.lock().await;
+            let pinned = store.pin(point)?;
+            let known = store.damage_of(pinned.entry());
+            (pinned, known)
+        };
+        let bytes = pinned.entry().disks.iter().map(|disk| disk.bytes).sum();
+        let (read, ended) = (AtomicU64::new(0), Mutex::new(None));
+        let reading = Arc::new(Reading { point: pinned.entry().clone(), known, bytes, read, ended });
+        let (this, shown, replica) = (self.clone(), Arc::clone(&reading), replica.clone());
+        self.proving.0.lock().unwrap_or_else(PoisonError::into_inner).insert(replica.vm.id, Arc::clone(&reading));
+        let in_use = self.read(replica.vm.id);
+        self.node().tasks.spawn(async move {
+            let (looks, seen) = (this.clone(), Arc::clone(&shown));
+            let vm = replica.vm.id;
+            let examined = blocking(move || {
+                let mut paced = Paced::new(pace, Waits(Instant::now()));
+                pinned.examine(&mut |read| {
+                    seen.read.store(read, Ordering::Relaxed);
+                    paced.wait(read, &|| looks.is_wanted(vm, pace))
+                })
+            })
+            .await;
+            drop(in_use);
+            let proven = match examined {
+                Ok(damage) => this.take_proof(&replica, &shown, damage).await,
+                Err(refusal) => Err(refusal),
+            };
+            *shown.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(proven);
+        });
+        Ok(reading)
+    }
+
+    /// Whether a reading may go on: one that nobody waits for makes room for failovers, copies and exports.
+    fn is_wanted(&self, vm: VmId, pace: Pace) -> Wanted {
+        let state = self.node().state();
+        if state.replicas.get(&vm).is_none_or(|replica| !replica.is_kept_at(self.node().me)) {
+            return Wanted::Never;
+        }
+        let slow = matches!(pace, Pace::Slow(_));
+        if slow && (is_busy(&state, vm) || self.reader_count(vm) > 1) { Wanted::Later } else { Wanted::Now }
+    }
+
+    async fn take_proof(&self, replica: &Replica, reading: &Reading, damage: Vec<Damage>) -> Result<Proven, Refusal> {
+        let (vm, at) = (replica.vm.id, self.node().outside.clock.wall());
+        let (repaired, damage) = self.mend_point(replica, &reading.point, damage).await?;
+        let found: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
+        let store = self.store(replica).await?;
+        let (mut guard, entry, known) = (store.lock_owned().await, reading.point.clone(), reading.known.clone());
+        let (guard, damaged) = blocking(move || {
+            let damaged = guard.take_examined(&entry, at, &damage, &known)?;
+            Ok((guard, damaged))
+        })
+        .await?;
+        self.record(vm, replica.epoch, &guard);
+        if found.is_empty() {
+            return Ok(Proven { at, damage: None, repaired });
+        }
+        let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
+        let told = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
+        let event = format!("the replica of {} is damaged here: {told}", replica.vm.name);
+        let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
+        self.node().events.record(event.with("points", &points.join(",")));
+        Ok(Proven { at, damage: Some(told), repaired })
+    }
+}
+
+/// Whether a failover or a copy is under way.
+pub(super) fn is_busy(state: &State, vm: VmId) -> bool {
+    let moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
+    moving || state.promotions.contains(&vm) || state.returns.contains(&vm) || state.tests.contains(&vm)
+}
+
+/// What is to become of a reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wanted {
+    Now,
+    Later,
+    Never,
+}
+
+/// Time as it goes by for a thread that reads.
+trait Elapsing {
+    /// How long it has read.
+    fn elapsed(&self) -> Duration;
+    /// Waits. Blocks.
+    fn sleep(&self, time: Duration);
+}
+
+/// The machine's time since a moment.
+struct Waits(Instant);
+
+impl Elapsing for Waits {
+    fn elapsed(&self) -> Duration {
+        self.0.elapsed()
+    }
+
+    fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+}
+
+/// Keeps a reading to its pace.
+struct Paced<T> {
+    pace: Pace,
+    time: T,
+    /// How long it made room for others, which is not made up for.
+    stood: Duration,
+    looked: u64,
+}
+
+impl<T: Elapsing> Paced<T> {
+    fn new(pace: Pace, time: T) -> Self {
+        Self { pace, time, stood: Duration::ZERO, looked: 0 }
+    }
+
+    /// Waits until the byte `read` is due. Blocks.
+    fn wait(&mut self, read: u64, wanted: &dyn Fn() -> Wanted) -> Result<(), Refusal> {
+        if read < self.looked + PACE_BYTES {
+            return Ok(());
+        }
+        self.looked = read;
+        loop {
+            match wanted() {
+                Wanted::Never => {
+                    return Err(Refusal::new(Class::Failed, "moved", "another node receives the replica now")
+                        .remedy("`landfall vm locate VM` shows the node that receives it"));
+                }
+                Wanted::Later => {
+                    self.time.sleep(CHECK_INTERVAL);
+                    self.stood += CHECK_INTERVAL;
+                }
+                Wanted::Now => break,
+            }
+        }
+        if let Pace::Slow(rate) = self.pace {
+            let due = self.stood + Duration::from_secs_f64(read as f64 / rate.max(1) as f64);
+            self.time.sleep(due.saturating_sub(self.time.elapsed()).min(CHECK_INTERVAL));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// How much is read at a time, and how long the disk takes for it.
+    const PIECE: u64 = 64 << 10;
+    const DISK: Duration = Duration::from_micros(100);
+    const RATE: u64 = 10 << 20;
+
+    /// Time that goes by only where somebody waits for something.
+    #[derive(Default)]
+    struct Virtual(Cell<Duration>);
+
+    impl Elapsing for &Virtual {
+        fn elapsed(&self) -> Duration {
+            self.0.get()
+        }
+
+        fn sleep(&self, time: Duration) {
+            self.0.set(self.0.get() + time);
+        }
+    }
+
+    /// Reads so many seconds' worth at [`RATE`]; returns how long that took.
+    fn read(pace: Pace, seconds: u64, wanted: impl Fn(Duration) -> Wanted) -> Result<Duration, Refusal> {
+        let time = Virtual::default();
+        let mut paced = Paced::new(pace, &time);
+        for read in (PIECE..=seconds * RATE).step_by(PIECE as usize) {
+            (&time).sleep(DISK);
+            paced.wait(read, &|| wanted(time.0.get()))?;
+            if let (Pace::Slow(rate), Wanted::Now) = (pace, wanted(time.0.get())) {
+                let most = time.0.get().as_secs_f64() * rate as f64 + PACE_BYTES as f64;
+                assert!(read as f64 <= most, "{read} bytes after {:?}", time.0.get());
+            }
+        }
+        Ok(time.0.get())
+    }
+
+    #[test]
+    fn a_slow_reading_keeps_to_its_rate_and_does_not_make_up_for_the_time_that_it_stood() {
+        let always = |_| Wanted::Now;
+        let close = |took: Duration, seconds: u64| took.abs_diff(Duration::from_secs(seconds)) < DISK * 16;
+        let took = read(Pace::Slow(RATE), 20, always).unwrap();
+        assert!(close(took, 20), "{took:?}");
+        // The least that can be set.
+        let took = read(Pace::Slow(RATE / 10), 2, always).unwrap();
+        assert!(close(took, 20), "{took:?}");
+        // Others are served for five seconds.
+        let (from, until) = (Duration::from_secs(4), Duration::from_secs(9));
+        let busy = |now| if (from..until).contains(&now) { Wanted::Later } else { Wanted::Now };
+        let took = read(Pace::Slow(RATE), 20, busy).unwrap();
+        assert!(close(took, 25), "{took:?}");
+        // Somebody waits for this one: the disk alone says how long it takes.
+        assert_eq!(read(Pace::Full, 20, always).unwrap(), DISK * (20 * RATE / PIECE) as u32);
+        let moved = |now| if now < from { Wanted::Now } else { Wanted::Never };
+        assert_eq!(read(Pace::Slow(RATE), 20, moved).unwrap_err().code, "moved");
+    }
+}

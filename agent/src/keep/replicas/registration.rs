@@ -1,0 +1,167 @@
+//! Keeping the VM service's registrations in step with the committed state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Replica;
+use landfall_store::State;
+use tokio::time::timeout;
+
+use super::{REGISTER_DEADLINE, Replicas, lock};
+use crate::node::blocking::blocking;
+use crate::node::changes::{Changed, Changes};
+use landfall_api::events::Happening;
+use landfall_replica::folder;
+use landfall_vm::service::{Registration, VmRole};
+
+/// How often registrations are checked although no change was reported.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The VMs whose registration may have to change, since `before`.
+fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
+    let mut changed = state.replicas.changed_since(&before.replicas);
+    changed.extend(state.promotions.changed_since(&before.promotions));
+    changed.extend(state.returns.changed_since(&before.returns));
+    changed
+}
+
+impl Replicas {
+    /// Keeps the VM service's registrations in step with the committed state, reads points back and repairs them, as
+    /// long as there is a committed state.
+    pub async fn run(self) {
+        let (scrubbing, mending) = (self.clone(), self.clone());
+        tokio::select! {
+            () = scrubbing.scrub() => {}
+            () = mending.mend_all() => {}
+            () = self.keep_registered() => {}
+        }
+    }
+
+    async fn keep_registered(self) {
+        let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
+        while let Some(changed) = changes.next().await {
+            let state = self.node.state();
+            match changed {
+                Changed::Anything => self.reconcile(&state, |_| true).await,
+                Changed::Committed(before) => {
+                    let due = changed_since(&state, &before);
+                    if !due.is_empty() {
+                        self.reconcile(&state, |vm| due.contains(vm)).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Brings the VM service's registrations, of the VMs that are `due`, in step with `state`.
+    async fn reconcile(&self, state: &State, due: impl Fn(&VmId) -> bool) {
+        let Ok(service) = self.node.vms.service() else { return };
+        let Some(listed) = self.node.vms.vms() else { return };
+        let replicas = listed.iter().filter(|report| report.role == VmRole::Replica).map(|report| report.vm.id);
+        let replicas: BTreeSet<VmId> = replicas.filter(&due).collect();
+        let failed_over = listed.iter().filter(|report| report.role == VmRole::FailedOver).map(|report| report.vm.id);
+        let failed_over: BTreeSet<VmId> = failed_over.collect();
+        let wanted = state.replicas.iter().filter(|(vm, _)| due(vm)).map(|(_, replica)| replica);
+        for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
+            let vm = replica.vm.id;
+            if state.promotions.contains(&vm) || state.returns.contains(&vm) || failed_over.contains(&vm) {
+                // It is registered as what it is now by whoever runs it, ends that, or takes its disks in.
+                continue;
+            }
+            let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
+            let present = replicas.contains(&vm);
+            // A list may be older than the registration: what is missing was lost only if an earlier list had it.
+            let lost = !present && lock(&self.listed).remove(&vm);
+            if present {
+                lock(&self.listed).insert(vm);
+            }
+            self.check_room(replica).await;
+            if self.stays_shut(replica).await || (registered && !lost) {
+                continue;
+            }
+            match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
+                Ok(Ok(())) => {
+                    lock(&self.let_go).remove(&vm);
+                    let epoch = replica.epoch;
+                    self.node.registered.send_modify(|registered| {
+                        Arc::make_mut(registered).insert(vm, epoch);
+                    });
+                }
+                Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "replica not registered"),
+                Err(_) => tracing::warn!(%vm, "the VM service takes long to register a replica"),
+            }
+        }
+        self.close_others(state, &due).await;
+        let registered = Arc::clone(&self.node.registered.borrow());
+        lock(&self.let_go).retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
+        for vm in replicas {
+            let mine = state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == self.node.me);
+            let goes = !mine && self.node.consensus.status().leader.is_some() && lock(&self.let_go).insert(vm);
+            if goes && !self.unregister(service.as_ref(), vm).await {
+                lock(&self.let_go).remove(&vm);
+            }
+        }
+        for vm in registered.keys().filter(|vm| due(vm)) {
+            if state.replicas.get(vm).is_none_or(|replica| replica.receiver() != self.node.me) {
+                self.node.registered.send_modify(|registered| {
+                    Arc::make_mut(registered).remove(vm);
+                });
+            }
+        }
+    }
+
+    /// Closes the stores of replicas of which this node has no copy any more, so that their files can be removed or
+    /// replaced.
+    async fn close_others(&self, state: &State, due: impl Fn(&VmId) -> bool) {
+        let kept = |vm: &VmId| {
+            let me = self.node.me;
+            state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
+        };
+        let open: Vec<VmId> = self.open.lock().await.keys().copied().filter(|vm| due(vm) && !kept(vm)).collect();
+        for vm in open {
+            self.close(vm).await;
+        }
+    }
+
+    async fn register(&self, service: &dyn landfall_vm::service::VmService, replica: &Replica) -> Result<(), Refusal> {
+        let folder = self.folder(&replica.storage, replica.vm.id)?;
+        let (made, acknowledged) = (folder.clone(), self.has_acknowledged(replica));
+        let there = blocking(move || match acknowledged {
+            true => folder::check_acknowledged(&made),
+            false => folder::make_folder(&made),
+        });
+        let registration = Registration {
+            vm: replica.vm.clone(),
+            primary: replica.primary.clone(),
+            epoch: replica.epoch,
+            folder,
+            run: None,
+        };
+        // Side by side, since a Place waits for both. Where the folder cannot be had, the replica is registered again
+        // later, or placed elsewhere and unregistered here.
+        let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
+        tokio::try_join!(there, service.register(&registration))?;
+        let told = format!("the replica of {} is registered here, but cannot be started", replica.vm.name);
+        self.node.events.record(Happening::info("replica_registered", told).vm(replica.vm.id).node(&self.node.name));
+        Ok(())
+    }
+
+    /// Whether the VM service has forgotten the replica.
+    async fn unregister(&self, service: &dyn landfall_vm::service::VmService, vm: VmId) -> bool {
+        match timeout(REGISTER_DEADLINE, service.unregister(vm)).await {
+            Ok(Ok(())) => {
+                let told =
+                    "a replica that no longer belongs to this node is unregistered; its files stay for at least a day"
+                        .to_owned();
+                self.node.events.record(Happening::info("replica_unregistered", told).vm(vm).node(&self.node.name));
+                return true;
+            }
+            Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "replica not unregistered"),
+            Err(_) => tracing::warn!(%vm, "the VM service takes long to unregister a replica"),
+        }
+        false
+    }
+}

@@ -1,0 +1,369 @@
+//! Being a member: the parts that an enrolled agent runs, wired together.
+//!
+//! Applying an entry writes nothing, so the state after a start may be older than before it. What acts by the
+//! committed state therefore begins only once the node has applied the old end of its log, or an entry of a later
+//! leader. A primary's session and a Locate are answered before that.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::Calls;
+use landfall_proto::endpoint::TurnedAway;
+use landfall_proto::message::join::Welcome;
+use landfall_proto::model::{Command, Found, MemberList, Proposal};
+use landfall_proto::seam::Outside;
+use landfall_proto::tls::Identity;
+use landfall_proto::trust::Trust;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::consensus::{self, Consensus};
+use landfall_store::kv::{Health, Kv};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::cap_address::host::Hosts;
+use crate::cap_address::{self, CapAddressKeeper};
+use crate::cluster::membership::enrolment::{Enrolment, Papers};
+use crate::cluster::membership::raft_wire::RaftWire;
+use crate::cluster::membership::{
+    believing, gossiping, group, readdressing, renewal, returning, rollback, rotation, twins,
+};
+use crate::cluster::owner;
+use crate::cluster::owner::draining;
+use crate::cluster::owner::farewells;
+use crate::cluster::owner::flapping;
+use crate::cluster::owner::levels;
+use crate::cluster::owner::loss;
+use crate::decide::node_loss::DownSince;
+use crate::decide::twins::Twin;
+use crate::failover::{Failover, rights};
+use crate::gossip::{GossipInbox, View};
+use crate::keep::copies;
+use crate::keep::receive::Receiver;
+use crate::keep::replicas::Replicas;
+use crate::keep::replicas::leftovers;
+use crate::keep::transfer;
+use crate::node::Node;
+use crate::node::confirm::Confirmed;
+use crate::node::exclusion::Exclusion;
+use crate::node::gate::Gate;
+use crate::node::lease::Owner;
+use crate::node::peers;
+use crate::node::placements::Placements;
+use crate::node::propose::Proposer;
+use crate::node::tasks::TaskSet;
+use crate::node::vm_side::VmSide;
+use crate::send::senders::Senders;
+use crate::serve::{self, Services};
+use crate::vms::parts::Parts;
+use landfall_api::events::{Events, Happening};
+use landfall_vm::config::NodeConfig;
+
+/// What a membership stands on.
+pub struct MemberSetup {
+    /// The node's file.
+    pub config: Arc<NodeConfig>,
+    /// Time, randomness, network, cryptography.
+    pub outside: Outside,
+    /// Who it is to others.
+    pub identity: Identity,
+    /// The files of its identity.
+    pub papers: Papers,
+    /// Its endpoints.
+    pub calls: Calls,
+    /// Whom certificates are believed.
+    pub trust: Trust,
+    /// Its VM service.
+    pub vms: VmSide,
+    /// What happened lately.
+    pub events: Events,
+    /// The consensus store.
+    pub kv: Arc<dyn Kv>,
+    /// The interfaces that the CAP's address is held on.
+    pub hosts: Arc<dyn Hosts>,
+    /// Whether it was founded or has joined just now, and so has nothing that it could have lost.
+    pub new: bool,
+}
+
+impl MemberSetup {
+    /// The node's part in holding the CAP's own address.
+    async fn cap_address(&self, found: &Found) -> Result<Option<Arc<CapAddressKeeper>>, Refusal> {
+        let Self { hosts, outside, config, events, .. } = self;
+        let (hosts, clock, events) = (hosts.as_ref(), Arc::clone(&outside.clock), events.clone());
+        let keeping = cap_address::KeeperSetup { hosts, clock, lease: found.timing.lease(), config, events };
+        CapAddressKeeper::of(keeping, found.cap_address.clone()).await
+    }
+}
+
+/// Everything that the node's connections are handed to.
+fn services_of(control: Parts, gossip: &GossipInbox, receiver: &Receiver, papers: &Papers) -> Arc<Services> {
+    Arc::new(Services { control, gossip: gossip.clone(), receiver: receiver.clone(), papers: papers.clone() })
+}
+
+fn control_of(node: &Node, papers: &Papers) -> Parts {
+    let (replicas, senders) = (Replicas::new(node.clone()), Senders::new(node.clone()));
+    let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
+    let placements = Placements::default();
+    Parts {
+        node: node.clone(),
+        replicas,
+        senders,
+        failover,
+        placements,
+        papers: papers.clone(),
+        watch: Default::default(),
+    }
+}
+
+async fn consensus_of(
+    enrolment: &Enrolment,
+    kv: Arc<dyn Kv>,
+    wire: RaftWire,
+    outside: &Outside,
+) -> Result<Consensus, Refusal> {
+    let (me, timing, wire) = (enrolment.member, enrolment.found.timing, Arc::new(wire));
+    let (clock, random) = (Arc::clone(&outside.clock), Arc::clone(&outside.random));
+    let opened = Consensus::open(consensus::ConsensusSetup { kv, me, timing, wire, clock, random }).await;
+    opened.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()))
+}
+
+/// This node as a member, with all that it runs. Dropping it ends its tasks.
+pub struct Membership {
+    /// What it was enrolled with.
+    pub enrolment: Enrolment,
+    /// The node's handles, its replicas and its senders.
+    pub control: Parts,
+    kv: Arc<dyn Kv>,
+    tasks: TaskSet,
+    broken: watch::Sender<Option<Refusal>>,
+}
+
+impl Membership {
+    /// Starts everything that a member does.
+    pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
+        // Before consensus begins: a left-over address is gone before this node votes again.
+        let cap_address = setup.cap_address(&enrolment.found).await?;
+        let MemberSetup { config, outside, identity, papers, calls, trust, vms, events, kv, new, .. } = setup;
+        let (me, timing) = (enrolment.member, enrolment.found.timing);
+        let remembered = believing::at_first(&trust, &papers, &enrolment, &kv).await?;
+        // From here on this node listens: an earlier caller would be refused as unknown.
+        for alpn in [Alpn::Control, Alpn::Data] {
+            calls.endpoint(alpn).set_identity(identity.clone())?;
+        }
+        let wire = RaftWire::new(calls.clone(), remembered.clone());
+        let (health, store) = (kv.health(), Arc::clone(&kv));
+        let consensus = consensus_of(&enrolment, kv, wire.clone(), &outside).await?;
+        let gate = Gate::new(new, &consensus);
+        let down = watch::Sender::new(DownSince::new());
+        let owner = Owner::new(me, config.witness, timing.lease(), consensus.clone(), Arc::clone(&outside.clock));
+        let (view, seen) = watch::channel(Arc::default());
+        let hears = (down.subscribe(), seen.clone());
+        let proposer = Proposer::new(me, consensus.clone(), owner.clone(), calls.clone(), &outside, hears.0, hears.1);
+        let (twins, tasks) = (watch::Sender::new(Vec::new()), TaskSet::default());
+        let node = Node {
+            me,
+            name: enrolment.node.clone(),
+            config,
+            outside,
+            consensus,
+            owner,
+            proposer,
+            calls,
+            trust,
+            view: seen,
+            down: down.subscribe(),
+            vms,
+            twins: twins.subscribe(),
+            registered: watch::Sender::new(Arc::default()),
+            cap_address,
+            events,
+            known: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
+            exclusion: Exclusion::default(),
+            gate,
+            quarantines: Default::default(),
+            heard: Default::default(),
+            runs: Arc::default(),
+            tasks: tasks.tasks(),
+            since: Instant::now(),
+        };
+        renewal::know_the_time(&node);
+        let control = control_of(&node, &papers);
+        let Parts { replicas, senders, failover, .. } = control.clone();
+        let membership =
+            Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
+        let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
+        let receiver = Receiver::new(node.clone(), replicas.clone(), confirmed.clone());
+        let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
+        let services = services_of(control, &gossip, &receiver, &papers);
+        membership.run(renewal::run(node.clone(), papers.clone()));
+        membership.run(believing::follow_lists(node.clone(), wire, papers));
+        membership.run(found(node.clone(), membership.enrolment.found.clone(), remembered.clone()));
+        membership.run(rollback::ask_after_start(node.clone(), remembered));
+        membership.run(watch_disk(node.clone(), health, membership.broken.clone()));
+        membership.own(&node, down);
+        membership.watch_callers(&node, twins);
+        membership.be_found(&node, gossip, view);
+        membership.run(confirmed.run(node.clone()));
+        membership.act(&node, replicas.clone().run());
+        membership.act(&node, senders.run());
+        membership.act(&node, failover.run());
+        membership.act(&node, transfer::run(node.clone(), replicas.clone()));
+        membership.act(&node, receiver.reconcile_held());
+        membership.act(&node, leftovers::run(node.clone(), replicas));
+        membership.listen(&node, &services);
+        Ok(membership)
+    }
+
+    fn listen(&self, node: &Node, services: &Arc<Services>) {
+        for alpn in [Alpn::Control, Alpn::Data] {
+            self.run(serve::accept(node.calls.endpoint(alpn).clone(), Arc::clone(services)));
+        }
+    }
+
+    /// Runs what belongs to owning the CAP, and to standing for it.
+    fn own(&self, node: &Node, down: watch::Sender<DownSince>) {
+        self.run(node.owner.clone().run());
+        self.run(owner::stand_when_due(node.clone()));
+        self.run(owner::hold_address(node.clone()));
+        self.run(group::keep_in_step(node.clone()));
+        self.run(loss::watch_over(node.clone(), down));
+        self.run(peers::keep_fresh(node.clone()));
+        self.run(rotation::end_when_followed(node.clone()));
+        self.run(farewells::notify_peers(node.clone()));
+        self.run(levels::raise(node.clone()));
+        self.run(copies::owner::reconcile(node.clone()));
+        self.run(draining::empty_drained(node.clone()));
+        self.run(rights::reconcile(node.clone()));
+    }
+
+    /// Runs what announces where this node is, and how it is.
+    fn be_found(&self, node: &Node, gossip: GossipInbox, view: watch::Sender<Arc<View>>) {
+        self.run(readdressing::run(node.clone()));
+        self.run(gossiping::run(node.clone(), gossip, view));
+    }
+
+    /// Runs what watches over those who call.
+    fn watch_callers(&self, node: &Node, twins: watch::Sender<Vec<Twin>>) {
+        self.run(twins::watch_over(node.clone(), twins));
+        self.run(flapping::watch_over(node.clone()));
+        self.run(turned_away(node.clone(), Alpn::Control));
+        self.run(turned_away(node.clone(), Alpn::Data));
+    }
+
+    fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.control.node.tasks.spawn(task);
+    }
+
+    /// Runs what acts by the committed state: not before that is as new as it was when this node stopped. An operator's
+    /// pause, or that a replica is held elsewhere, may be in the last entries of the log, which count only once a
+    /// leader has said so.
+    fn act(&self, node: &Node, task: impl Future<Output = ()> + Send + 'static) {
+        let consensus = node.consensus.clone();
+        self.run(async move {
+            consensus.caught_up().await;
+            task.await;
+        });
+    }
+
+    /// Why this node cannot go on being a member; pending as long as it can.
+    pub async fn broken(&self) -> Refusal {
+        let mut broken = self.broken.subscribe();
+        loop {
+            if let Some(refusal) = broken.borrow_and_update().clone() {
+                return refusal;
+            }
+            if broken.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Whether its certificate has ended, or may be of a CA that the others have retired, so that nobody talks to this
+    /// node.
+    pub fn has_lapsed(&self) -> bool {
+        let node = &self.control.node;
+        renewal::has_lapsed(node) || !owner::hears(node)
+    }
+
+    /// Goes on with the certificate that `welcome` brings; refused where that is another member's.
+    pub fn come_back(&self, papers: &Papers, welcome: Welcome) -> Result<(), Refusal> {
+        returning::take_in(&self.control.node, papers, welcome)
+    }
+
+    /// The consensus store.
+    pub fn store(&self) -> Arc<dyn Kv> {
+        Arc::clone(&self.kv)
+    }
+
+    /// The state with which the cluster's next life would begin at this node: with everything that its log has.
+    pub async fn foresee(&self) -> Result<Arc<State>, Refusal> {
+        let foreseen = consensus::foresee(self.store(), self.enrolment.member).await;
+        foreseen.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))
+    }
+
+    /// Ends the tasks and the consensus, in that order: what is acknowledged is durable already.
+    pub async fn stop(&self) {
+        if let Some(keeper) = &self.control.node.cap_address
+            && let Err(refusal) = keeper.give_up().await
+        {
+            tracing::error!(%refusal, "stopping with the CAP's address");
+        }
+        self.tasks.end().await;
+        self.control.replicas.close_all().await;
+        self.control.node.consensus.shutdown().await;
+    }
+}
+
+/// Makes sure, at the founder, that the cluster's first command is committed, also after a crash in between. Only for
+/// one that has never had others: its log may be gone, and it would found a second cluster beside theirs.
+async fn found(node: Node, found: Found, remembered: MemberList) {
+    if node.me != Found::FOUNDER || remembered.members.iter().any(|member| member.id != node.me) {
+        return;
+    }
+    while node.state().found.is_none() {
+        if node.consensus.status().last_log.is_none()
+            && let Err(error) = node.consensus.found(BTreeSet::from([node.me])).await
+        {
+            tracing::debug!(%error, "the consensus group cannot be started");
+        }
+        if node.consensus.status().is_leader {
+            let command = Command::Found(Box::new(found.clone()));
+            let proposal = Proposal { request: None, at: node.outside.clock.wall(), term: None, command };
+            match node.consensus.propose(proposal).await {
+                Ok(_) => return,
+                Err(error) => tracing::debug!(%error, "the cluster's first command was not committed"),
+            }
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// After one failed sync the node must not vote or own: what it would promise might not last (R8).
+async fn watch_disk(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
+    let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
+    let Ok(failed) = failed.map(|health| format!("{:?}", *health)) else { return };
+    let told = format!("this node's store failed, so the node no longer votes ({failed})");
+    node.events.record(Happening::critical("store_failed", told.clone()).node(&node.name));
+    node.consensus.set_heartbeats(false);
+    node.consensus.shutdown().await;
+    broken.send_replace(Some(
+        Refusal::new(Class::Failed, "store_failed", told)
+            .field("data_dir")
+            .remedy("free some space on that file system, or repair it, then restart the agent"),
+    ));
+}
+
+/// Tells whom the endpoint that speaks `alpn` has turned away.
+async fn turned_away(node: Node, alpn: Alpn) {
+    let endpoint = node.calls.endpoint(alpn).clone();
+    loop {
+        let TurnedAway { remote, who, mut why } = endpoint.turned_away().await;
+        let who = who.unwrap_or_else(|| remote.ip().to_string());
+        why.message = format!("{} (from {remote})", why.message);
+        node.events.turn_away("connection_refused", &who, &why);
+    }
+}

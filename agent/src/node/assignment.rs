@@ -1,0 +1,69 @@
+//! Which node receives a replica, and from which primary, according to the committed state.
+
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::id::{Fingerprint, Fqdn, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+
+/// The replica of `vm`, where `primary` may ask for it.
+pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+    let none = || {
+        Refusal::new(
+            Class::NotFound,
+            Code::NoReplica.word(),
+            format!("this cluster has no replica of {vm} for {primary}"),
+        )
+        .field("vm")
+        .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to CAP` in the primary's cluster")
+    };
+    let replica = state.replicas.get(&vm).ok_or_else(none)?;
+    if replica.primary == *primary {
+        return Ok(replica);
+    }
+    // Who asks for a VM that has moved between servers of one trust group learns whose replica it is.
+    match state.permit(primary) {
+        Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
+        _ => Err(none()),
+    }
+}
+
+/// The replica of `vm`, where `primary` is the one whose data it takes. Others of its trust group may only ask where it is.
+pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+    let replica = replica_of(state, primary, vm)?;
+    if replica.primary == *primary {
+        return Ok(replica);
+    }
+    let message = format!("the primary of {} is now {}, not {primary}", replica.vm.name, replica.primary);
+    Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary").remedy(format!(
+        "run `landfall vm disable {vm}` at {primary}; or, to have its VM replicated again, at {}",
+        replica.primary
+    )))
+}
+
+/// The identity of the cluster that is paired as `primary`, where a key is one of its members': its CA. Another cluster
+/// of the same name has another one.
+pub fn cluster_of(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {
+    let peer = state.peers.get(primary).filter(|peer| peer.list.by_key(key).is_some())?;
+    Some(ca_fingerprint(&peer.ca))
+}
+
+/// Where `replica` is received, as `state` has it.
+pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
+    let id = replica.receiver();
+    let member = state.members.get(&id).ok_or_else(|| {
+        Refusal::new(Class::Failed, "holder_removed", format!("the replica's node {id} is no longer a member"))
+    })?;
+    Ok(Location {
+        node: member.node.clone(),
+        member: id,
+        data: member.data,
+        epoch: replica.epoch,
+        position: state.applied,
+    })
+}
+
+#[cfg(test)]
+#[path = "assignment_test.rs"]
+mod tests;

@@ -1,0 +1,158 @@
+//! An order to give the CAP away, and the owner's part in carrying it out.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use landfall_proto::id::{MemberId, Term};
+use landfall_proto::model::{Command, Proposal};
+use landfall_proto::seam::Time;
+use landfall_proto::{Class, Refusal};
+use landfall_store::consensus::{ProposeError, Yielding};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::Owner;
+use super::bar::Bar;
+use crate::decide::lease;
+use crate::node::no_quorum::no_quorum;
+
+/// How long an owner tries to begin a hand-over: the rest of its first lease, and the time in which a node that lags or
+/// a change of the voters comes to its end.
+const BEGIN_DEADLINE: Duration = Duration::from_secs(6);
+
+/// How often it tries.
+const TRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What became of an order: the claim that followed, and when this agent had stopped acting.
+type Followed = (MemberId, Term, Time);
+
+/// An order to give the CAP to `to`.
+pub(crate) struct Order {
+    pub(crate) to: MemberId,
+    pub(crate) at: Time,
+    pub(crate) answer: oneshot::Sender<Result<Followed, Refusal>>,
+}
+
+impl Order {
+    fn end(self, result: Result<Followed, Refusal>) {
+        // Whoever asked may have gone.
+        drop(self.answer.send(result));
+    }
+}
+
+/// The order that waits for the owner, if there is one.
+#[derive(Default)]
+pub(crate) struct Orders {
+    waiting: Mutex<Option<Order>>,
+    given: Notify,
+}
+
+impl Orders {
+    pub(crate) fn place(&self, order: Order) -> Result<(), Refusal> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.is_some() {
+            return Err(Refusal::new(Class::Failed, "busy", "the CAP is already being handed over")
+                .remedy("check `landfall broker status` in a few seconds"));
+        }
+        *waiting = Some(order);
+        self.given.notify_one();
+        Ok(())
+    }
+
+    pub(crate) fn take(&self) -> Option<Order> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+impl Owner {
+    /// Waits for an order, `wait` at most, and makes ready to carry it out; `None` where there is none that can begin
+    /// now.
+    pub(crate) async fn due_order(&self, wait: Duration, may_yield: bool) -> Option<(Order, Yielding<'_>)> {
+        let until = self.clock.now().after(wait);
+        loop {
+            let left = until.since(self.clock.now());
+            let Some(order) = self.orders.take() else {
+                if left.is_zero() || timeout(left, self.orders.given.notified()).await.is_err() {
+                    return None;
+                }
+                continue;
+            };
+            let why_not = match may_yield {
+                true => match self.consensus.begin_to_yield(order.to).await {
+                    Ok(yielding) => return Some((order, yielding)),
+                    Err(error) => error.refusal(),
+                },
+                false => {
+                    Refusal::new(Class::Failed, "too_young", "this node became the owner of the CAP only a moment ago")
+                }
+            };
+            if self.clock.now().since(order.at) >= BEGIN_DEADLINE {
+                order.end(Err(why_not.remedy("nothing was changed; try again, or name another node")));
+                continue;
+            }
+            *self.orders.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(order);
+            if left.is_zero() {
+                return None;
+            }
+            sleep(TRY_INTERVAL.min(left)).await;
+        }
+    }
+
+    /// Gives the CAP to another node, having stopped to act at `stopped` and given back what it held.
+    pub(crate) async fn yield_to(
+        &self,
+        term: Term,
+        (order, yielding): (Order, Yielding<'_>),
+        stopped: Time,
+        given_back: Result<(), Refusal>,
+    ) {
+        if let Err(refusal) = given_back {
+            return order.end(Err(refusal.remedy("the CAP stays where it is; see the log of its owner")));
+        }
+        // What checked the lease a moment ago may still be on its way.
+        sleep(lease::MARGIN).await;
+        let command = Command::Yield(self.me);
+        let proposal = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
+        let upto = match timeout(self.lease, self.consensus.propose(proposal)).await {
+            Ok(Ok(applied)) if applied.answer.is_ok() => applied.position.index(),
+            Ok(Ok(applied)) => return order.end(applied.answer.map(|_| (self.me, term, stopped))),
+            Ok(Err(error)) => return order.end(Err(error.refusal())),
+            Err(_) => return order.end(Err(no_quorum())),
+        };
+        let bar = self.standing.bar();
+        match yielding.finish(upto).await {
+            Ok(()) => {}
+            // It leads as before, and claims the CAP again.
+            Err(error @ ProposeError::Busy(_)) => return order.end(Err(error.refusal())),
+            Err(error) => {
+                tracing::warn!(%term, to = %order.to, %error, "the other nodes elect the next owner")
+            }
+        }
+        tracing::info!(%term, to = %order.to, "gave the CAP up");
+        tokio::spawn(self.clone().follow(term, order, stopped, bar));
+    }
+
+    /// Waits for the claim that follows the one of `term`. The next owner has a lease of time before this node may
+    /// stand.
+    async fn follow(self, term: Term, order: Order, stopped: Time, bar: Bar) {
+        let mut states = self.consensus.watch_state();
+        let mut next = async || {
+            let next = states.wait_for(|state| state.claim.is_some_and(|claim| claim.term > term));
+            next.await.ok().and_then(|state| state.claim)
+        };
+        let mut claim = timeout(self.lease, next()).await.ok().flatten();
+        drop(bar);
+        if claim.is_none() {
+            // R9: once faults stop there is an owner within 4 L + 2 s.
+            claim = timeout(self.lease * 3 + Duration::from_secs(2), next()).await.ok().flatten();
+        }
+        order.end(claim.map(|claim| (claim.member, claim.term, stopped)).ok_or_else(no_quorum));
+    }
+}
+
+/// Ends an order that nobody is left to carry out.
+pub(crate) fn lost(orders: &Arc<Orders>) {
+    if let Some(order) = orders.take() {
+        order.end(Err(no_quorum()));
+    }
+}

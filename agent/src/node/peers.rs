@@ -1,0 +1,303 @@
+//! Paired clusters: keeping each other's member lists fresh, and saying where replicas went.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use landfall_proto::alpn::Alpn;
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::endpoint::Target;
+use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest, News};
+use landfall_proto::model::{CaLine, Command, MemberList, Peer};
+use landfall_proto::seam::Time;
+use landfall_proto::{Class, Refusal};
+use landfall_store::state::State;
+use tokio::time::{Instant, timeout};
+
+use crate::decide::peer_list;
+use crate::node::Node;
+use crate::node::answers::mismatched;
+use crate::node::assignment;
+use crate::node::no_quorum::no_quorum;
+use crate::node::targets::peer_targets;
+use landfall_api::events::Happening;
+
+/// How often member lists are exchanged with a peer although nothing changed: hourly.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How often a change, or a peer that did not answer, is looked for.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long one peer node may take to answer.
+const PEER_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Takes in what a peer says of itself and answers with the same of this cluster.
+pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
+    let taken = match *cap == news.list.cap {
+        true => take_in(node, news).await,
+        false => Err(Refusal::invalid("cap", news.list.cap.as_str(), "a cluster sends its own member list only")),
+    };
+    match taken.and_then(|()| own_news(&node.state(), cap)) {
+        Ok(own) => ControlAnswer::Members(Box::new(own)),
+        Err(refusal) => ControlAnswer::Refused(refusal),
+    }
+}
+
+/// What this cluster reports of itself to the peer `cap`.
+fn own_news(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
+    let peer = state.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
+    let list = state.member_list().ok_or_else(no_quorum)?;
+    Ok(News { list, line: state.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
+}
+
+/// Commits what is new in a peer's word on itself.
+async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
+    let News { list, line, follows } = news;
+    let cap = list.cap.clone();
+    relist(node, list).await?;
+    follow(node, &cap, line).await;
+    let state = node.state();
+    let newest = ca_fingerprint(state.ca.line.newest());
+    let waited_for = state.waits_for_peer(&cap);
+    if waited_for && follows == newest {
+        node.proposer.commit(Command::Followed { cap, ca: newest }).await?;
+    }
+    Ok(())
+}
+
+/// Follows a peer to another CA, where the one that is pinned vouches for it. Its members are heard all the same where
+/// it does not: that they are who they are has been proven by the one that is pinned.
+async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
+    let changed = line.changed;
+    let has = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
+    if has(&node.state()) {
+        return;
+    }
+    let (ca, rotating) = (ca_fingerprint(line.newest()), line.rotating);
+    match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(line) }).await {
+        Ok(_) => {
+            let told = match rotating {
+                true => format!("{cap} switches to a new CA, which its old CA has signed: {ca}"),
+                false => format!("{cap} has retired its old CA: only {ca} is valid from now on"),
+            };
+            node.events.record(Happening::info("peer_ca", told).with("cap", cap).with("ca", &ca));
+        }
+        Err(refusal) if has(&node.state()) => tracing::debug!(%cap, %refusal, "another node has committed it"),
+        Err(refusal) => node.events.refuse("peer_ca_refused", cap.as_str(), &refusal.to_string()),
+    }
+}
+
+/// Why the nodes of `cap` are served nothing but [`exchange`] just now, where that is so.
+pub fn outdated(node: &Node, cap: &Fqdn) -> Option<Refusal> {
+    node.state().peers.get(cap).and_then(|peer| peer_list::refusal(peer, node.outside.clock.wall()))
+}
+
+/// Commits a peer's list where it is newer than the committed one, or the committed one has not been confirmed for
+/// long.
+pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
+    let state = node.state();
+    let list = list.known_at(state.level);
+    let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
+    let age = node.outside.clock.wall().0.saturating_sub(peer.confirmed_at.0);
+    let stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
+    if list.position > peer.list.position
+        || (list.position == peer.list.position && (stale || list.level > peer.list.level))
+    {
+        let (cap, position, before) = (list.cap.clone(), list.position, peer.list.position);
+        node.proposer.commit(Command::Relist(list)).await?;
+        if position.incarnation() > before.incarnation() {
+            let told = format!(
+                "{cap} was recovered and is now in incarnation {}: its latest decisions may be lost, and its former \
+                 members are refused",
+                position.incarnation()
+            );
+            node.events.record(Happening::warning("peer_recovered", told).node(&node.name));
+        }
+    }
+    Ok(())
+}
+
+/// Sends this cluster's list to every peer when it has changed, and hourly. Only the owner does.
+pub async fn keep_fresh(node: Node) {
+    let mut told: BTreeMap<Fqdn, (Position, Position, Time)> = BTreeMap::new();
+    let mut silence = Silence::default();
+    let mut rhythm = node.rhythm(CHECK_INTERVAL);
+    loop {
+        rhythm.tick().await;
+        if node.owner.acting().is_none() {
+            told.clear();
+            node.owning().await;
+            continue;
+        }
+        let state = node.state();
+        let (members, cas) = (state.members_changed, state.ca.line.changed);
+        told.retain(|cap, _| state.peers.contains(cap));
+        for (cap, peer) in state.peers.iter() {
+            let now = node.outside.clock.now();
+            let fresh = told
+                .get(cap)
+                .is_some_and(|(list, line, at)| (*list, *line) == (members, cas) && now.since(*at) < REFRESH_INTERVAL);
+            let waited_for = state.waits_for_peer(cap);
+            // A list that no longer counts is requested until it arrives, whatever came before.
+            let believed = !peer_list::is_old(peer, node.outside.clock.wall());
+            if fresh && believed && !waited_for {
+                continue;
+            }
+            match tell(&node, peer).await {
+                Ok(()) => {
+                    silence.0.remove(cap);
+                    told.insert(cap.clone(), (members, cas, now));
+                }
+                Err(refusal) => silence.report(&node, cap, &refusal),
+            }
+        }
+    }
+}
+
+/// How long a peer may be unreachable before somebody is notified: longer than its last node takes to restart.
+const PEER_PATIENCE: Duration = Duration::from_secs(60);
+
+/// The peers that cannot be reached: since when, and whether that was reported.
+#[derive(Default)]
+struct Silence(BTreeMap<Fqdn, (Time, bool)>);
+
+impl Silence {
+    /// Reports once that the peer `cap` has been unreachable for long, for the reason `refusal`.
+    fn report(&mut self, node: &Node, cap: &Fqdn, refusal: &Refusal) {
+        let now = node.outside.clock.now();
+        let (since, reported) = self.0.entry(cap.clone()).or_insert((now, false));
+        if *reported || now.since(*since) < PEER_PATIENCE {
+            return;
+        }
+        *reported = true;
+        let told = format!(
+            "{cap} cannot be sent this cluster's member list: {}; check that an agent runs there and that UDP passes \
+             between the clusters; if the nodes of both have new addresses, run `landfall peer connect {cap} ADDRESS`",
+            refusal.message
+        );
+        node.events.record(Happening::warning("peer_unreachable", told).with("cap", cap));
+    }
+}
+
+/// Tells one peer this cluster's members and CAs, through the first of its nodes that answers, and takes in its own.
+async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
+    let mut own = own_news(&node.state(), &peer.list.cap)?;
+    own.list = own.list.known_at(peer.list.level.0);
+    let answer = first_answer(node, peer, &ControlRequest::Members(Box::new(own))).await?;
+    match answer {
+        ControlAnswer::Members(theirs) if theirs.list.cap == peer.list.cap => take_in(node, *theirs).await,
+        ControlAnswer::Refused(refusal) => Err(refusal),
+        _ => Err(mismatched("the peer")),
+    }
+}
+
+/// Asks a cluster's CAP about a key that its committed list does not have; whether it is listed now.
+pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
+    let state = node.state();
+    let Some(peer) = state.peers.get(cap) else { return false };
+    if let Err(refusal) = tell(node, peer).await {
+        tracing::debug!(%cap, %refusal, "the peer was asked about an unknown key and did not help");
+    }
+    node.state().peers.get(cap).is_some_and(|peer| peer.list.by_key(key).is_some())
+}
+
+/// Tells a VM's primary that its replica is received elsewhere now. A lost notice is no harm: the primary asks the CAP.
+pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, request: ControlRequest) {
+    let Some(peer) = state.peers.get(primary) else { return };
+    for target in peer_targets(&peer.list) {
+        let call = node.calls.call::<_, ControlAnswer>(&target, Alpn::Control, &request, PEER_DEADLINE);
+        if let Err(error) = call.await {
+            tracing::debug!(to = %target.address, %error, "moved notice not delivered");
+        }
+    }
+}
+
+/// The notice that a replica is received at `to`.
+pub fn moved(vm: VmId, to: Location) -> ControlRequest {
+    ControlRequest::Moved { vm, to }
+}
+
+/// How long a peer's node is waited for alone before the next one is asked as well.
+const PEER_PATIENCE_EACH: Duration = Duration::from_millis(500);
+
+/// What a peer's nodes answer, whichever answers first; the CAP's own address is asked last. A node that is silent holds
+/// nobody up: the next one is asked as well. A request may so reach two of them, and each commits it as the same one.
+pub async fn first_answer(node: &Node, peer: &Peer, request: &ControlRequest) -> Result<ControlAnswer, Refusal> {
+    let unreachable = |why: String| Refusal::new(Class::Unreachable, "peer_unreachable", why);
+    let own = peer.list.cap_addresses.iter();
+    let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
+    let mut targets = peer_targets(&peer.list);
+    // With whom there is a connection answered lately.
+    targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
+    let asks = targets.into_iter().chain(own).map(|target| async move {
+        let answer = node.calls.call(&target, Alpn::Control, request, PEER_DEADLINE).await;
+        answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
+    });
+    let answer = first_of(asks, PEER_PATIENCE_EACH).await;
+    answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("{} has no member", peer.list.cap))))
+}
+
+/// The first answer of `asks`, which are begun in turn: the next one once all before it have failed, or one has kept silent
+/// for `patience`. The last failure where none answers.
+async fn first_of<A, E, F: Future<Output = Result<A, E>>>(
+    asks: impl Iterator<Item = F>,
+    patience: Duration,
+) -> Result<A, Option<E>> {
+    let (mut asks, mut under_way, mut last) = (asks.fuse(), FuturesUnordered::new(), None);
+    loop {
+        let next = asks.next();
+        let is_last = next.is_none();
+        under_way.extend(next);
+        let answered = match is_last {
+            true if under_way.is_empty() => return Err(last),
+            true => under_way.next().await,
+            false => timeout(patience, under_way.next()).await.ok().flatten(),
+        };
+        match answered {
+            Some(Ok(answer)) => return Ok(answer),
+            Some(Err(error)) => last = Some(error),
+            None => {}
+        }
+    }
+}
+
+/// How long this node may take to apply the assignment that it announces.
+const APPLY_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Notifies the primary of a replica's new holder, once this node has applied the assignment at `epoch`.
+pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
+    if node.config.testing.drop_moved_notices {
+        return;
+    }
+    let Ok(state) = node.proposer.applied(epoch.0, Instant::now() + APPLY_DEADLINE).await else { return };
+    if let Some(replica) = state.replicas.get(&vm)
+        && let Ok(at) = assignment::location(&state, replica)
+    {
+        announce_moved(&node, &state, &replica.primary, moved(vm, at)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+
+    type Ask = BoxFuture<'static, Result<&'static str, &'static str>>;
+
+    #[tokio::test]
+    async fn a_silent_node_is_waited_for_only_until_the_next_one_answers() {
+        let asks: Vec<Ask> = vec![Box::pin(pending()), Box::pin(ready(Err("refused"))), Box::pin(ready(Ok("r3")))];
+        assert_eq!(first_of(asks.into_iter(), Duration::from_millis(1)).await, Ok("r3"));
+        // Nobody else is asked while the first one has time left.
+        let asks: Vec<Ask> = vec![Box::pin(ready(Ok("r1"))), Box::pin(ready(Ok("r2")))];
+        assert_eq!(first_of(asks.into_iter(), Duration::from_secs(3600)).await, Ok("r1"));
+        let asks: Vec<Ask> = vec![Box::pin(ready(Err("one"))), Box::pin(ready(Err("two")))];
+        assert_eq!(first_of(asks.into_iter(), Duration::from_secs(3600)).await, Err(Some("two")));
+        assert_eq!(first_of(Vec::<Ask>::new().into_iter(), Duration::ZERO).await, Err(None));
+    }
+}

@@ -1,0 +1,66 @@
+//! `failover cancel`: what takes a failover back, and whether the node that runs the VM can still do its part.
+
+use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::model::FailoverStep;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use super::failover::nothing;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{figures, name};
+use landfall_api::shapes::failover::FailoverPlan;
+
+/// What is to be done about a failed-over VM whose `node` does not answer.
+pub(crate) fn back_or_gone(node: &NodeName, vm: VmId) -> String {
+    format!(
+        "start {node} again; if it is off and lost for good, run `landfall failover cancel {vm} --force`: what the VM \
+         wrote there is given up, and another copy of its replica takes over"
+    )
+}
+
+/// The step that takes the failover of `vm` back, and what it does. `force` takes it back without the node that runs
+/// the VM, which is refused where that answers.
+pub(crate) async fn prepare(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    force: bool,
+    plan: &mut FailoverPlan,
+) -> Result<FailoverStep, Refusal> {
+    let refused = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
+    if let Some(departure) = state.departures.get(&vm) {
+        if force {
+            let message = format!("{} is failed over from this cluster and runs on none of its nodes", plan.name);
+            return Err(refused("not_here", message).remedy("run the command without --force, or in the other cluster"));
+        }
+        plan.steps.push("take back the right to run it, unless the other cluster has already taken it".to_owned());
+        return Ok(FailoverStep::Recall { id: departure.id });
+    }
+    let promotion = state.promotions.get(&vm).ok_or_else(|| nothing(vm))?;
+    let node = name(state, promotion.holder);
+    let answers = figures(control, state, promotion.holder, vm).await.is_some();
+    plan.node = Some(node.clone());
+    if !force {
+        plan.steps.push("stop the VM, discard what it wrote, and continue replication".to_owned());
+        if !answers {
+            let back_or_gone = back_or_gone(&node, vm);
+            plan.warnings.push(format!(
+                "{node}, which runs it, does not answer, and does this only once it answers: {back_or_gone}"
+            ));
+        }
+        return Ok(FailoverStep::Withdraw { id: promotion.id });
+    }
+    if answers {
+        let message = format!("{node}, which runs {}, answers", plan.name);
+        return Err(
+            refused("node_answers", message).remedy("run the command without --force: the node then stops the VM")
+        );
+    }
+    plan.steps.push(format!("give up what the VM wrote on {node} since the failover"));
+    plan.steps
+        .push("continue with another copy of the replica; if there is none, fill one from the primary".to_owned());
+    plan.warnings.push(format!(
+        "{node} must be off and stay off: if the VM still runs there, it runs twice once it is started elsewhere"
+    ));
+    Ok(FailoverStep::GiveUp { id: promotion.id })
+}

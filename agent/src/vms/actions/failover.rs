@@ -1,0 +1,392 @@
+//! The verbs of failover: what stands in the way, what would be done, and the commit that begins it.
+//!
+//! Whatever follows is done by [`crate::failover`] at the node whose part it is; a verb at most waits for it.
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::model::{
+    Command, FailoverStep, Loss, LossIfDied, PointName, Promotion, PromotionId, PromotionState, Replica, Side,
+};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::FILLED_BY;
+
+use super::network;
+use super::planned;
+use crate::decide::failover::loss;
+use crate::decide::night;
+use crate::failover::rehearsal;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::{committed_names, name, newest, resolve};
+use crate::vms::status::failover_status::status_of;
+use landfall_api::events::Happening;
+use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_vm::naming;
+
+mod effect;
+mod primary;
+mod sound;
+
+/// What a verb would do, and what it needs to do it.
+struct Prepared {
+    plan: FailoverPlan,
+    blockers: Vec<Refusal>,
+    chosen: Option<Point>,
+    loss: Loss,
+    if_died: Option<LossIfDied>,
+    /// The node that is to read the chosen point back before anything begins; `None` where that is not needed, or not
+    /// wanted.
+    to_prove: Option<MemberId>,
+    keep: Option<Side>,
+    /// The step, where looking has decided it already.
+    decided: Option<FailoverStep>,
+}
+
+/// One verb.
+pub async fn verb(control: &Parts, vm: &VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
+    let id = resolve(&control.node, vm).await?;
+    let action = request.action;
+    carry_out(control, id, request).await.map_err(|refusal| night::refused(&control.node.state(), id, action, refusal))
+}
+
+async fn carry_out(control: &Parts, id: VmId, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
+    let prepared = prepare(control, id, &request).await;
+    if request.dry_run {
+        let Prepared { mut plan, blockers, .. } = prepared;
+        let state = control.node.state();
+        plan.blockers =
+            blockers.into_iter().map(|blocker| night::refused(&state, id, request.action, blocker).into()).collect();
+        return Ok(FailoverAnswer::Plan(Box::new(plan)));
+    }
+    if let Some(blocker) = prepared.blockers.first() {
+        return Err(blocker.clone());
+    }
+    // Without force a failover that is complete is not taken back, and the refusal says so.
+    let discards = |one: &Promotion| request.force || one.state != PromotionState::Completed;
+    let runs_here = control.node.state().promotions.get(&id).is_some_and(discards);
+    confirm(&request, &prepared.plan.name, request.action == FailoverAction::Cancel && runs_here)?;
+    if request.action == FailoverAction::Discard {
+        super::discarding::discard(control, id, request.branch.as_deref()).await?;
+        return Ok(FailoverAnswer::Status(Box::new(status_of(control, id).await)));
+    }
+    if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
+        sound::prove(control, id, member, point, &request).await?;
+    }
+    let state = control.node.state();
+    let step = match &prepared.decided {
+        Some(step) => step.clone(),
+        None => step_of(control, &state, id, request.action, &prepared)?,
+    };
+    if prepared.decided.is_none() && request.action == FailoverAction::Resolve && request.keep == Some(Side::Here) {
+        // Before anything is promised here: the other side must give way.
+        super::resolving::ask_to_give_up(control, &state, id).await?;
+    }
+    let command = Command::Failover { vm: id, step: Box::new(step.clone()) };
+    control.node.proposer.commit(command).await?;
+    let told = format!("{}: {}", prepared.plan.name, said(request.action));
+    control.node.events.record(Happening::info("failover", told).vm(id).node(&control.node.name));
+    if let Some(wait) = request.wait_seconds {
+        effect::wait(control, id, &step, wait).await?;
+    }
+    Ok(FailoverAnswer::Status(Box::new(status_of(control, id).await)))
+}
+
+fn said(action: FailoverAction) -> &'static str {
+    match action {
+        FailoverAction::Test => "a test failover was started",
+        FailoverAction::StopTest => "the test failover was ended",
+        FailoverAction::Planned => "a planned failover was started",
+        FailoverAction::Unplanned => "an unplanned failover was started",
+        FailoverAction::Complete => "the failover is final",
+        FailoverAction::Cancel => "the failover is being cancelled",
+        FailoverAction::Reverse => "the replication is being reversed",
+        FailoverAction::Resolve => "the branch to keep was chosen",
+        FailoverAction::Discard => "a branch was removed",
+    }
+}
+
+/// Planned and unplanned failovers stop something, or run it twice, and taking one back `discards` what the VM wrote:
+/// nobody does that by a slip of the hand.
+fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
+    use FailoverAction::{Discard, Planned, Resolve, Unplanned};
+    let asked = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
+    match &request.name {
+        Some(typed) if typed != vm => {
+            let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed));
+            Err(Refusal::new(Class::Refused, "other_name", message)
+                .field("name")
+                .remedy("check the VM's name with `landfall vm list`"))
+        }
+        None if asked && !request.yes => {
+            let (vm, code) = (quoted(vm), "not_confirmed");
+            let remedy = format!("confirm with --name {vm} or --yes; --dry-run shows what would be done");
+            Err(Refusal::new(Class::Refused, code, format!("the command for {vm} is not confirmed"))
+                .field("name")
+                .remedy(remedy))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn fresh_id(control: &Parts) -> PromotionId {
+    PromotionId(control.node.outside.random.u128())
+}
+
+pub(crate) fn nothing(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, "no_failover", format!("there is no failover of VM {vm}"))
+        .field("vm")
+        .remedy("`landfall failover status VM` shows its failover; run the command in the cluster that started it")
+}
+
+/// The command that a verb commits.
+fn step_of(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    action: FailoverAction,
+    prepared: &Prepared,
+) -> Result<FailoverStep, Refusal> {
+    let promotion = || state.promotions.get(&vm).map(|promotion| promotion.id).ok_or_else(|| nothing(vm));
+    let chosen = || {
+        let point = prepared.chosen.as_ref().ok_or_else(|| Refusal::not_found("point", "newest"))?;
+        Ok::<_, Refusal>(PointName { sequence: point.sequence, root: point.root })
+    };
+    let epoch = || state.replicas.get(&vm).map(|replica| replica.epoch).ok_or_else(|| no_replica(vm));
+    Ok(match action {
+        FailoverAction::Test => FailoverStep::Test { epoch: epoch()?, id: fresh_id(control), point: chosen()? },
+        FailoverAction::StopTest => {
+            FailoverStep::EndTest { id: state.tests.get(&vm).map(|test| test.id).ok_or_else(|| nothing(vm))? }
+        }
+        FailoverAction::Planned => FailoverStep::Depart { id: fresh_id(control) },
+        FailoverAction::Unplanned => {
+            let (epoch, id, point) = (epoch()?, fresh_id(control), chosen()?);
+            FailoverStep::Promote {
+                epoch,
+                id,
+                point,
+                loss: prepared.loss,
+                if_died: Since(prepared.if_died.filter(|_| state.level >= Level(4))),
+            }
+        }
+        FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
+        FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
+        // No command of the first: the cluster has decided already that it is not kept. The second is decided by now.
+        FailoverAction::Discard | FailoverAction::Cancel => return Err(nothing(vm)),
+        FailoverAction::Resolve => super::resolving::step_of(state, vm, prepared.keep)?,
+    })
+}
+
+fn no_replica(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of VM {vm}"))
+        .field("vm")
+        .remedy("run the command in the replica's cluster")
+}
+
+/// A plan with nothing in it yet.
+fn blank(state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
+    let plan = FailoverPlan {
+        uuid: vm,
+        name: committed_names(state).get(&vm).cloned().unwrap_or_default(),
+        action: request.action,
+        point: None,
+        taken_at: None,
+        verified_at: None,
+        node: None,
+        loss_seconds: None,
+        loss_if_died: None,
+        loss_bytes: None,
+        command: Vec::new(),
+        steps: Vec::new(),
+        warnings: Vec::new(),
+        blockers: Vec::new(),
+    };
+    let (chosen, loss, keep) = (None, Loss::default(), request.keep);
+    Prepared { plan, blockers: Vec::new(), chosen, loss, if_died: None, to_prove: None, keep, decided: None }
+}
+
+/// Looks at everything that a verb depends on.
+async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
+    let state = control.node.state();
+    let mut prepared = blank(&state, vm, request);
+    let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
+    if request.point.is_some() && !choosing {
+        let remedy = "give --point only for a test or an unplanned failover";
+        prepared.blockers.push(Refusal::invalid("point", &request.point.unwrap_or_default().to_string(), remedy));
+    }
+    match request.action {
+        FailoverAction::Test | FailoverAction::Unplanned => {
+            prepare_replica(control, &state, vm, request, &mut prepared).await;
+        }
+        FailoverAction::Planned => {
+            let Prepared { plan, blockers, .. } = &mut prepared;
+            planned::prepare(&state, vm, plan, blockers);
+            planned::prepare_there(&control.node, &state, vm, plan, blockers).await;
+            if request.dry_run && blockers.is_empty() {
+                plan.warnings.extend(rehearsal::there(&control.node, &state, vm).await);
+            }
+        }
+        FailoverAction::Reverse => {
+            super::resolving::prepare_reverse(control, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
+        }
+        FailoverAction::Resolve if state.unknown_rights.contains(&vm) && !state.rivals.contains(&vm) => {
+            match super::rights::prepare(control, &state, vm, request.keep, &mut prepared.plan).await {
+                Ok(step) => prepared.decided = Some(step),
+                Err(refusal) => prepared.blockers.push(refusal),
+            }
+        }
+        FailoverAction::Resolve => {
+            super::resolving::prepare(&state, vm, request.keep, &mut prepared.plan, &mut prepared.blockers);
+        }
+        FailoverAction::Discard => {
+            let gone = super::discarding::prepare(control, vm, request.branch.as_deref(), &mut prepared.plan);
+            prepared.blockers.extend(gone.await.err());
+        }
+        FailoverAction::StopTest => {
+            prepared.plan.steps.push("stop the test's VM, and remove it and its images".to_owned());
+            if !state.tests.contains(&vm) {
+                prepared.blockers.push(nothing(vm));
+            }
+        }
+        FailoverAction::Complete => {
+            prepared.plan.steps.push("remove every other recovery point of the replica".to_owned());
+            if !state.promotions.contains(&vm) {
+                prepared.blockers.push(nothing(vm));
+            }
+        }
+        FailoverAction::Cancel => {
+            match super::cancelling::prepare(control, &state, vm, request.force, &mut prepared.plan).await {
+                Ok(step) => prepared.decided = Some(step),
+                Err(refusal) => prepared.blockers.push(refusal),
+            }
+        }
+    }
+    prepared
+}
+
+async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
+    let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
+    prepared.plan.node = Some(name(state, replica.holder));
+    prepared.plan.command.clone_from(&replica.vm.launch.command);
+    describe(replica, request.action, &mut prepared.plan);
+    let (steps, warnings) = network::told(state, replica);
+    prepared.plan.steps.splice(1..1, steps);
+    prepared.plan.warnings.extend(warnings);
+    prepared.blockers.extend(at_rest(state, replica, request.action));
+    if request.action == FailoverAction::Unplanned {
+        if request.dry_run {
+            prepared.plan.warnings.extend(rehearsal::here(&control.node, state, replica).await);
+        }
+        prepared.blockers.extend(state.refuse_unknown(vm).err());
+    }
+    match release::holder_of(control, state, replica).await {
+        Ok(holder) => {
+            let chosen = match request.point {
+                Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
+                None => newest(&holder.points),
+            };
+            match chosen.filter(|point| point.state != PointState::Unreachable) {
+                Some(point) => {
+                    choose(control, &holder.points, point, prepared);
+                    if point.state == PointState::Damaged {
+                        sound::plan(control, state, replica, &holder, point, request, prepared).await;
+                    } else {
+                        judge(replica, point, request, prepared);
+                    }
+                }
+                None => prepared.blockers.push(no_point(&holder.points, request.point)),
+            }
+        }
+        Err(refusal) => prepared.blockers.push(refusal),
+    }
+    if request.action == FailoverAction::Unplanned {
+        primary::ask(control, state, replica, request.force, prepared).await;
+    }
+}
+
+fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
+    prepared.loss = loss(points, point, control.node.outside.clock.wall().0);
+    prepared.plan.point = Some(point.sequence);
+    prepared.plan.taken_at = Some(point.taken_at.into());
+    prepared.plan.loss_seconds = Some(prepared.loss.millis.div_ceil(1000));
+    prepared.plan.loss_bytes = Some(prepared.loss.bytes);
+    prepared.chosen = Some(point.clone());
+}
+
+/// What is to be done before the chosen point runs, of which no damage is known.
+fn judge(replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
+    prepared.plan.verified_at = point.verified_at.map(Into::into);
+    let images = &replica.vm.launch.images;
+    let copied =
+        replica.vm.disks.iter().all(|disk| images.iter().any(|image| image.raw && image.target == disk.target));
+    if point.verified_at.is_some() || copied {
+        return;
+    }
+    if request.skip_verify {
+        let told = "the point is unverified: it has not been read back since it was made";
+        prepared.plan.warnings.push(told.to_owned());
+    } else {
+        prepared.plan.steps.insert(0, "read the point back and compare it with its hashes".to_owned());
+        prepared.to_prove = Some(replica.holder);
+    }
+}
+
+fn no_point(points: &[Point], asked: Option<u64>) -> Refusal {
+    let listed = points.iter().filter(|point| point.state != PointState::Unreachable);
+    let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
+    let asked = asked.map_or_else(|| "newest".to_owned(), |point| point.to_string());
+    Refusal::not_found("point", &asked).remedy(match listed.is_empty() {
+        true => "wait for the initial copy: there is no complete point yet".to_owned(),
+        false => format!("the points are: {}", listed.join(", ")),
+    })
+}
+
+fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
+    let raw = replica.vm.launch.images.iter().any(|image| image.raw);
+    plan.steps.push(match raw {
+        true => "copy the point's disks into raw images, checked against their hashes".to_owned(),
+        false => "make an overlay over each of the point's disks".to_owned(),
+    });
+    if action == FailoverAction::Test {
+        plan.steps.push(format!("start it as '{} - Test', with its network adapters disconnected", replica.vm.name));
+        plan.warnings.push("replication continues during the test".to_owned());
+    } else {
+        plan.steps.push(format!("refuse replication from {} from then on", replica.primary));
+        plan.steps.push("start the VM; the replica stays on its node".to_owned());
+    }
+    if replica.vm.launch.command.is_empty() {
+        let told = "the VM has no start command: its images are made, and you must start it yourself";
+        plan.warnings.push(told.to_owned());
+    }
+    plan.warnings.extend(naming::note(&replica.vm.launch));
+}
+
+/// Why a replica cannot be failed over, as far as the committed state tells; commits check it again.
+fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
+    let (vm, name) = (replica.vm.id, &replica.vm.name);
+    let refuse =
+        |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
+    if state.promotions.contains(&vm) {
+        return refuse(
+            "failed_over",
+            format!("{name} is already failed over"),
+            "`landfall failover status VM` shows its failover",
+        );
+    }
+    if action == FailoverAction::Test && state.tests.contains(&vm) {
+        let remedy = "end it first: `landfall failover test VM --stop`";
+        return refuse("test_running", format!("a test failover of {name} is already running"), remedy);
+    }
+    if !replica.acknowledged {
+        let why = format!("the replica of {name} has no complete point yet");
+        return refuse("no_point", why, "wait for the initial copy: `landfall vm show VM` shows how far it is");
+    }
+    if replica.seeding.is_some() || replica.handover.is_some() {
+        let why = format!("the replica of {name} is being moved or filled again");
+        return refuse("moving", why, FILLED_BY);
+    }
+    None
+}

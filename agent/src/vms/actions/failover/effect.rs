@@ -1,0 +1,129 @@
+//! Waiting until what a verb committed has had its effect.
+
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use tokio::time::{Instant, sleep};
+
+use crate::failover::there::{There, ask_there};
+use crate::failover::{is_starting, test_vm};
+use crate::node::peers::first_answer;
+use crate::vms::parts::Parts;
+use crate::vms::status::failover_status::{lists, status_of};
+use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+
+/// How often a wait looks again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Faults that go without anybody's help.
+const PASSING: [&str; 5] = ["node_silent", "vm_service_silent", "vm_service_unreachable", "libvirt_silent", "damaged"];
+
+/// For how long a test may fail to start before the wait ends: several tries.
+const TEST_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Waits until a step has had its effect.
+pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: WaitSeconds) -> Result<(), Refusal> {
+    let deadline = Instant::now() + wait.duration();
+    let (mut missing, mut failing_since) = (None, None);
+    loop {
+        let state = control.node.state();
+        let status = status_of(control, vm).await;
+        let runnable = state.replicas.get(&vm).is_some_and(|replica| !replica.vm.launch.command.is_empty());
+        let done = match step {
+            FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
+                status.step == if runnable { "running" } else { "stopped" }
+            }
+            FailoverStep::EndTest { id } => !lists(control, &state, test_vm(*id)).await,
+            FailoverStep::Depart { id } => {
+                missing = runs_there(control, &state, vm, *id).await?;
+                missing.is_none()
+            }
+            FailoverStep::Recall { .. } => !state.departures.contains(&vm),
+            FailoverStep::Withdraw { .. } | FailoverStep::Abandon { .. } | FailoverStep::GiveUp { .. } => {
+                !state.promotions.contains(&vm)
+            }
+            FailoverStep::Reverse { .. } => state.primaries.get(&vm).is_some_and(|primary| primary.sender.is_some()),
+            FailoverStep::Decide { .. } => status.step != "unknown" || state.primaries.contains(&vm),
+            FailoverStep::Resolve { keep: Side::Here, .. } => !state.rivals.contains(&vm),
+            FailoverStep::Resolve { .. } => status.step == "yielded" || !state.rivals.contains(&vm),
+            // This cluster's branch was kept: a reversal is refused until the other one is off.
+            FailoverStep::Start { .. } => {
+                missing = Some("the VM still runs at the other site".to_owned());
+                !runs_at_primary(control, &state, vm).await
+            }
+            _ => true,
+        };
+        if done {
+            return Ok(());
+        }
+        let recalled = matches!(step, FailoverStep::Recall { .. }) && status.step == "departed";
+        if recalled {
+            let message = "the other cluster has already taken the right to run it";
+            return Err(Refusal::new(Class::Refused, "departed", message)
+                .field("vm")
+                .remedy("run `landfall failover cancel VM` there; it discards what the VM wrote there since"));
+        }
+        let is_test = matches!(step, FailoverStep::Test { .. });
+        // A node that does not answer may be back soon; one that refuses to start the VM needs a person.
+        let fails =
+            |fault: &&ErrorBody| is_test && is_starting(&status.step) && !PASSING.contains(&fault.code.as_str());
+        let fault = status.fault.as_ref().filter(fails);
+        failing_since = fault.map(|_| failing_since.unwrap_or_else(Instant::now));
+        if let Some(fault) = fault.filter(|_| failing_since.is_some_and(|since| since.elapsed() >= TEST_PATIENCE)) {
+            return Err(not_started(vm, fault));
+        }
+        if Instant::now() >= deadline {
+            let why = status.fault.map(|fault| fault.message).or(missing);
+            let why = why.unwrap_or_else(|| format!("it is {}", status.step));
+            return Err(timed_out("it is committed", &why, wait));
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
+    let first = fault.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
+    Refusal::new(Class::Failed, "test_not_started", format!("the test does not start: {}", fault.message))
+        .field("vm")
+        .remedy(format!("{first}It is tried again until `landfall failover test {vm} --stop`"))
+}
+
+async fn runs_at_primary(control: &Parts, state: &State, vm: VmId) -> bool {
+    let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
+        return false;
+    };
+    matches!(first_answer(&control.node, peer, &ControlRequest::Runs(vm)).await, Ok(ControlAnswer::Runs(Some(true))))
+}
+
+/// What a planned failover still lacks: that the VM runs at the other cluster. Refused where it runs here again.
+async fn runs_there(control: &Parts, state: &State, vm: VmId, id: PromotionId) -> Result<Option<String>, Refusal> {
+    // By now its replication may be reversed: then it runs there.
+    let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
+    let there = || ask_there(&control.node, state, primary);
+    let departure = state.departures.get(&vm).filter(|departure| departure.id == id);
+    let Some(departure) = departure else {
+        let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);
+        return Err(match there().await {
+            There::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
+            _ => Refusal::new(Class::Failed, "taken_back", message)
+                .remedy(format!("`landfall event tail` at {} shows the reason", primary.to)),
+        });
+    };
+    if !matches!(departure.state, DepartureState::Departed(_)) {
+        return Ok(Some(format!("{} has not taken the right to run it yet", primary.to)));
+    }
+    if primary.vm.launch.command.is_empty() {
+        return Ok(None);
+    }
+    Ok(match there().await {
+        There::Runs | There::Untold => None,
+        There::Off => Some(format!("it is being started at {}", primary.to)),
+        There::Kept(why) => Some(why.to_string()),
+        There::Silent => Some(format!("{} does not say whether it runs there", primary.to)),
+    })
+}

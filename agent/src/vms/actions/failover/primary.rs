@@ -1,0 +1,48 @@
+//! Whether the VM may still run at its own site: then an unplanned failover would make it run twice.
+
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use tokio::time::Instant;
+
+use super::Prepared;
+use crate::decide::silence;
+use crate::node::heard::is_heard;
+use crate::node::peers;
+use crate::vms::parts::Parts;
+
+/// Asks the primary's site, and puts what that shows into the plan.
+pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force: bool, prepared: &mut Prepared) {
+    let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
+    let Some(peer) = state.peers.get(site) else { return };
+    let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
+    let found = match peers::first_answer(&control.node, peer, &ControlRequest::Runs(replica.vm.id)).await {
+        Ok(ControlAnswer::Runs(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
+        Ok(ControlAnswer::Runs(Some(true))) => {
+            Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
+                .remedy("run `landfall failover planned VM` in the primary's cluster; with --force, the VM runs twice"))
+        }
+        Ok(ControlAnswer::Runs(Some(false))) => {
+            Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
+        }
+        Ok(_) => Ok(format!("{site} answers, but cannot say whether the VM runs")),
+        Err(_) if !force && is_heard(&control.node, site, asked_at).await => {
+            let message = format!("{site} cannot be asked, but it has just sent to this site: {name} may run there");
+            Err(refusal("primary_heard", message).remedy(
+                "run `landfall failover planned VM` in the primary's cluster; if you know that the VM is down, add --force",
+            ))
+        }
+        Err(_) => {
+            let known = prepared.chosen.as_ref().zip(control.watch.silent_since(site));
+            prepared.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
+            prepared.plan.loss_if_died = prepared.if_died.map(Into::into);
+            Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
+        }
+    };
+    match found {
+        Ok(warning) => prepared.plan.warnings.push(warning),
+        // First: whoever forces something else must know of this.
+        Err(blocker) => prepared.blockers.insert(0, blocker),
+    }
+}

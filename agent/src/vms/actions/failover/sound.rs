@@ -1,0 +1,112 @@
+//! A point that is damaged where the replica is held is repaired out of another copy before anything runs from it. Where
+//! that fails, a node whose copy is whole becomes the holder: nobody begins with damage while good data exists.
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::message::control::{HolderFigures, Point, PointState};
+use landfall_proto::model::{Command, Replica};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+
+use super::{FailoverAction, FailoverRequest, Prepared};
+use crate::decide::points::whole_at;
+use crate::vms::actions::proofs;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{copies, name};
+use landfall_api::events::Happening;
+
+/// Has a point that is known to be damaged at its holder repaired first, where another node has it whole. Else it is
+/// refused, or begun with, where `request` forces that.
+pub(super) async fn plan(
+    control: &Parts,
+    state: &State,
+    replica: &Replica,
+    held: &HolderFigures,
+    point: &Point,
+    request: &FailoverRequest,
+    prepared: &mut Prepared,
+) {
+    let told: Vec<_> = copies(control, state, replica).await;
+    let whole = whole_at(point, told.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
+    let holder = name(state, replica.holder);
+    if let Some(other) = whole.first() {
+        let other = name(state, *other);
+        let step = format!(
+            "repair the point, which is damaged on {holder}, out of the copy on {other}; if that fails, {other} takes \
+             the replica over"
+        );
+        prepared.plan.steps.insert(0, step);
+        prepared.to_prove = Some(replica.holder);
+    } else if request.force && !is_copied(replica) {
+        prepared.plan.warnings.push("the point is damaged, and the VM starts with this damage".to_owned());
+    } else {
+        prepared.blockers.push(damaged(replica, held, point, request.action));
+    }
+}
+
+/// Whether a disk of the VM is copied for a run: what is copied is compared with its hashes, and damage ends that.
+fn is_copied(replica: &Replica) -> bool {
+    replica.vm.launch.images.iter().any(|image| image.raw)
+}
+
+/// The refusal to begin with a point that no node has whole.
+fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: FailoverAction) -> Refusal {
+    let (vm, damage) = (replica.vm.id, held.damage.as_deref().unwrap_or("`landfall point list VM` shows it"));
+    let message = format!("point {} is damaged on every node that answers and has it: {damage}", point.sequence);
+    let whole = held.points.iter().rev().find(|other| other.state == PointState::Listed);
+    let whole = whole.map_or_else(
+        || "start the nodes that are down: one of them may have it whole".to_owned(),
+        |whole| format!("choose the newest point that is whole: --point {}", whole.sequence),
+    );
+    let remedy = match action == FailoverAction::Unplanned && !is_copied(replica) {
+        true => format!("{whole}; or start the VM with this damage: `landfall failover unplanned {vm} --force`"),
+        false => whole,
+    };
+    Refusal::new(Class::Refused, Code::Damaged.word(), message).field("point").remedy(remedy)
+}
+
+/// Reads the chosen point back where the replica is held, which repairs it. What stays damaged there is taken from a node
+/// that has it whole, and with `force` from the holder where there is none.
+pub(super) async fn prove(
+    control: &Parts,
+    vm: VmId,
+    holder: MemberId,
+    point: &Point,
+    request: &FailoverRequest,
+) -> Result<(), Refusal> {
+    let read = |member| proofs::before_failover(control, vm, member, point, request.wait_seconds);
+    let refusal = match request.skip_verify {
+        // Only of a point that is known to be damaged it is asked then: nobody waits until it is read.
+        true => proofs::damaged(point, "it was read back before"),
+        false => match read(holder).await {
+            Ok(()) => return Ok(()),
+            Err(refusal) => refusal,
+        },
+    };
+    if Code::of(&refusal) != Some(Code::Damaged) {
+        return Err(refusal);
+    }
+    let state = control.node.state();
+    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    if state.tests.contains(&vm) {
+        let message = format!("{}, and cannot be repaired while a test reads it", refusal.message);
+        return Err(Refusal::new(Class::Refused, "test_running", message)
+            .field("point")
+            .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
+    }
+    let told = copies(control, &state, replica).await;
+    for member in whole_at(point, told.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
+        if !request.skip_verify
+            && let Err(refusal) = read(member).await
+        {
+            tracing::info!(%vm, %member, %refusal, "another copy does not have the point whole either");
+            continue;
+        }
+        let command = Command::Handover { vm, epoch: replica.epoch, to: Some(member) };
+        control.node.proposer.commit(command).await?;
+        let (from, to) = (name(&state, holder), name(&state, member));
+        let told = format!("{to} holds the replica of {} now: its point is damaged on {from}", replica.vm.name);
+        control.node.events.record(Happening::warning("replica_moved", told).vm(vm).node(&to));
+        return Ok(());
+    }
+    if request.force && !is_copied(replica) { Ok(()) } else { Err(refusal) }
+}

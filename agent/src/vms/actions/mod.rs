@@ -1,0 +1,18 @@
+//! What an operator does to one VM: the checks, the plan and the commit of each command.
+
+pub(crate) mod adjusting;
+pub(crate) mod cancelling;
+pub(crate) mod discarding;
+pub(crate) mod failover;
+pub(crate) mod network;
+pub(crate) mod pausing;
+pub(crate) mod placing;
+pub(crate) mod planned;
+pub(crate) mod points;
+pub(crate) mod power;
+pub(crate) mod proofs;
+pub(crate) mod reaching;
+pub(crate) mod relationships;
+pub(crate) mod resolving;
+pub(crate) mod rights;
+pub(crate) mod seeds;

@@ -1,0 +1,251 @@
+//! `network`: failover addresses and rules of subnets, and what they would come to.
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::decide::network::{Origin, Planned, plan, planned};
+use crate::node::Node;
+use crate::vms::status::census::resolve;
+use landfall_api::events::Happening;
+use landfall_api::shapes::network::{
+    AdapterNetwork, AddressSource, FamilyPreview, NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkMapRule,
+    NetworkSet, NetworkStatus,
+};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_vm::service::VmRole;
+
+/// What each adapter would have.
+pub async fn show(node: &Node, vm: &VmSelector) -> Result<NetworkStatus, Refusal> {
+    let id = resolve(node, vm).await?;
+    status(&node.state(), id)
+}
+
+/// Gives an adapter its failover addresses.
+pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
+    let NetworkSet { adapter, addresses, gateways, dns } = request;
+    let addresses = Addresses { addresses, gateways, dns };
+    let told = format!("adapter {} gets failover addresses", quoted(&adapter));
+    change(node, vm, told, |state, vm| {
+        let adapter = meant(state, vm, adapter);
+        NetworkChange::Set { vm, adapter, addresses }
+    })
+    .await
+}
+
+/// Takes them away.
+pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
+    let NetworkClear { adapter, families } = request;
+    let families = if families.is_empty() { Family::BOTH.to_vec() } else { families };
+    let told = format!("failover addresses of adapter {} are cleared", quoted(&adapter));
+    change(node, vm, told, |state, vm| {
+        let adapter = meant(state, vm, adapter);
+        NetworkChange::Clear { vm, adapter, families }
+    })
+    .await
+}
+
+/// The name of the adapter that a command means by `given`: its name, or its hardware address however that is written.
+fn meant(state: &State, vm: VmId, given: String) -> String {
+    let replica = state.replicas.get(&vm).map(|replica| &replica.vm);
+    let Some(spec) = replica.or_else(|| state.primaries.get(&vm).map(|primary| &primary.vm)) else { return given };
+    if spec.adapters.iter().any(|adapter| adapter.name == given) {
+        return given;
+    }
+    let wanted = digits_of(&given);
+    let found = spec.adapters.iter().find(|adapter| wanted.is_some() && digits_of(&adapter.mac) == wanted);
+    found.map_or(given, |adapter| adapter.name.clone())
+}
+
+/// The twelve hex digits of a hardware address with colons, hyphens or dots, as people copy it from elsewhere.
+fn digits_of(address: &str) -> Option<String> {
+    let digits: String = address.chars().filter(|letter| !":-.".contains(*letter)).collect();
+    let good = digits.len() == 12 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    good.then(|| digits.to_ascii_lowercase())
+}
+
+async fn change(
+    node: &Node,
+    vm: &VmSelector,
+    told: String,
+    change: impl FnOnce(&State, VmId) -> NetworkChange,
+) -> Result<NetworkStatus, Refusal> {
+    let id = resolve(node, vm).await?;
+    let change = change(&node.state(), id);
+    node.proposer.commit(Command::Network(Box::new(change))).await?;
+    node.events.record(Happening::info("network_changed", told).vm(id).node(&node.name));
+    status(&node.state(), id)
+}
+
+fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
+    let (spec, role, peer) = match (state.replicas.get(&vm), state.primaries.get(&vm)) {
+        (Some(replica), _) => (&replica.vm, VmRole::Replica, replica.primary.clone()),
+        (None, Some(primary)) => (&primary.vm, VmRole::Primary, primary.to.clone()),
+        (None, None) => {
+            let message = format!("VM {vm} is not replicated, so it has no failover addresses");
+            return Err(Refusal::new(Class::Refused, "not_replicated", message)
+                .field("vm")
+                .remedy("enable its replication first: `landfall vm enable`, at the primary's cluster"));
+        }
+    };
+    let mut adapters = spec.adapters.clone();
+    let mut home = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
+    if role == VmRole::Primary {
+        // What it will have at the other site is not known yet: only what is set here is, and what it has at its home.
+        adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
+        home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
+    }
+    let plans = plan(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home);
+    let rows = plans.iter().zip(&spec.adapters).map(|(plan, now)| {
+        let set = state.failover_addresses.get(&(vm, now.name.clone())).cloned().unwrap_or_default();
+        let [ipv4, ipv6] = plan.families.each_ref().map(|(_, planned)| preview(planned, role, &peer));
+        let (adapter, mac) = (now.name.clone(), now.mac.clone());
+        AdapterNetwork { adapter, kind: now.kind, mac, now: now.network.clone(), set, ipv4, ipv6 }
+    });
+    let gone = state.addresses_of(vm).filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
+    let gone = gone.map(|(name, _)| {
+        format!("adapter {} has failover addresses here, but the VM no longer has this adapter", quoted(name))
+    });
+    let left = plans.iter().flat_map(|plan| {
+        plan.left_static().map(|family| {
+            format!("adapter {} has a static {family} address, but none for a failover", quoted(&plan.adapter.name))
+        })
+    });
+    let warnings = gone.chain(left).collect();
+    let adapters = rows.collect();
+    Ok(NetworkStatus { uuid: vm, name: spec.name.to_string(), role, peer, adapters, warnings })
+}
+
+fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
+    let (source, reason) = match planned.origin {
+        Origin::Setting => (AddressSource::Setting, "set in this cluster for this adapter".to_owned()),
+        Origin::Rule((from, to)) => (AddressSource::Rule, format!("a rule maps {from} of {peer} to {to}")),
+        Origin::Home if role == VmRole::Primary => {
+            let told = format!("the addresses that it has here at a failover, unless a rule for {peer} changes them");
+            (AddressSource::Home, told)
+        }
+        Origin::Home => {
+            (AddressSource::Home, "the addresses that it had here, in its home cluster, at the failover".to_owned())
+        }
+        Origin::Primary => {
+            (AddressSource::Primary, "the primary has them, and nothing in this cluster changes them".to_owned())
+        }
+        Origin::Unknown if role == VmRole::Primary => {
+            let told = format!("the addresses that it has at {peer} when it returns, changed by the rules for {peer}");
+            (AddressSource::Unknown, told)
+        }
+        Origin::Unknown => {
+            let told = "the addresses at the primary are not known: the guest keeps its own, or requests some";
+            (AddressSource::Unknown, told.to_owned())
+        }
+    };
+    let Addresses { addresses, gateways, dns } = planned.addresses.clone();
+    FamilyPreview { source, addresses, gateways, dns, reason }
+}
+
+/// What a failover's plan says of addresses: a step for each adapter that gets other ones, and a warning for each that
+/// keeps a static one.
+pub fn told(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
+    let (mut steps, mut warnings) = (Vec::new(), Vec::new());
+    for plan in planned(state, replica) {
+        let name = quoted(&plan.adapter.name);
+        for (family, Planned { origin, addresses }) in plan.changed() {
+            let given: Vec<String> = addresses.addresses.iter().map(ToString::to_string).collect();
+            let given = if given.is_empty() { format!("no static {family} address") } else { given.join(", ") };
+            let why = match origin {
+                Origin::Setting => "as set here",
+                Origin::Rule(_) => "by a subnet rule",
+                Origin::Home | Origin::Primary | Origin::Unknown => "as it had here before the failover",
+            };
+            steps.push(format!("configure the guest's adapter {name} with {given}, {why}"));
+        }
+        for family in plan.left_static() {
+            warnings.push(format!(
+                "adapter {name} has a static {family} address at the primary, but none for a failover: set one with \
+                 `landfall network set`"
+            ));
+        }
+    }
+    (steps, warnings)
+}
+
+/// What the plan of a VM's way home says of the adapters that were given addresses at this site.
+pub fn way_home(state: &State, vm: VmId) -> Option<String> {
+    let primary = state.primaries.get(&vm).filter(|_| !state.homes.contains(&vm))?;
+    let given =
+        primary.vm.adapters.iter().filter(|adapter| state.addresses_of(vm).any(|(name, _)| name == adapter.name));
+    let given: Vec<String> = given.map(|adapter| quoted(&adapter.name)).collect();
+    (!given.is_empty()).then(|| {
+        format!(
+            "adapter {} has an address of this site. At {} it gets what `landfall network set` has given it there, or \
+             else what it had before; if Landfall does not know that, the guest's own cloud-init seed or DHCP decides",
+            given.join(", "),
+            primary.to
+        )
+    })
+}
+
+/// Every rule, by peer.
+pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
+    let state = node.state();
+    let rules = state.network_rules.iter();
+    rules.map(|((peer, from), to)| NetworkRule { peer: peer.clone(), from: *from, to: *to }).collect()
+}
+
+/// Adds a rule.
+pub async fn map_add(node: &Node, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
+    let NetworkMapAdd { peer, from, to } = request;
+    let state = node.state();
+    let peer = match (peer, state.peers.keys().collect::<Vec<_>>().as_slice()) {
+        (Some(peer), _) => peer,
+        (None, [only]) => (*only).clone(),
+        (None, peers) => {
+            let message = format!("this cluster has {} peers, and the command names none", peers.len());
+            return Err(Refusal::new(Class::Usage, "no_peer", message)
+                .field("peer")
+                .remedy("name one with --peer CAP; `landfall peer list` shows them"));
+        }
+    };
+    let rule = NetworkRule { peer, from, to };
+    node.proposer.commit(Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))).await?;
+    let told = format!("a rule maps {from} of {} to {to}", rule.peer);
+    node.events.record(Happening::info("network_changed", told).node(&node.name));
+    Ok(rule)
+}
+
+/// Removes a rule.
+pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal> {
+    let NetworkMapRemove { peer, from } = request;
+    let rules = map_list(node);
+    let mut named =
+        rules.into_iter().filter(|rule| rule.from == from && peer.as_ref().is_none_or(|cap| *cap == rule.peer));
+    let remedy = "`landfall network map list` shows the rules; give FROM exactly as it is listed";
+    let rule =
+        named.next().ok_or_else(|| Refusal::not_found("rule", &from.to_string()).field("from").remedy(remedy))?;
+    if named.next().is_some() {
+        let message = format!("several peers have a rule for {from}");
+        return Err(Refusal::new(Class::Usage, "no_peer", message).field("peer").remedy("name one with --peer CAP"));
+    }
+    let change = NetworkChange::RemoveRule { peer: rule.peer.clone(), from };
+    node.proposer.commit(Command::Network(Box::new(change))).await?;
+    let told = format!("the rule for {from} of {} was removed", rule.peer);
+    node.events.record(Happening::info("network_changed", told).node(&node.name));
+    Ok(rule)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hardware_address_is_one_however_it_is_written() {
+        for text in ["52:54:00:aa:bb:01", "52-54-00-AA-BB-01", "5254.00aa.bb01", "525400AABB01"] {
+            assert_eq!(digits_of(text).as_deref(), Some("525400aabb01"), "{text}");
+        }
+        for text in ["eth0", "", "52:54:00:aa:bb", "52:54:00:aa:bb:0g", "52:54:00:aa:bb:01:02"] {
+            assert_eq!(digits_of(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! `vm pause`, `resume`, `resync` and `reset-statistics`: what an operator asks of a running replication.
+
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Command;
+use landfall_proto::{Class, Refusal};
+
+use crate::node::answers::mismatched;
+use crate::node::peers;
+use crate::node::targets::control_target;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{committed_names, name, resolve};
+use crate::vms::status::show;
+use landfall_api::events::Happening;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+
+/// How long the sending node may take to answer.
+const SENDER_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Pauses a VM at this side.
+pub async fn pause(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(control, vm).await?;
+    control.node.proposer.commit(Command::Pause(id)).await?;
+    told(control, id, "replication_paused", "is paused on this side");
+    show(control, &id.into()).await
+}
+
+/// Goes on with it. A primary elsewhere is told, so that it need not wait for its next try; a lost notice costs only
+/// that.
+pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(control, vm).await?;
+    let node = &control.node;
+    node.proposer.commit(Command::Resume(id)).await?;
+    told(control, id, "replication_resumed", "is resumed on this side");
+    let state = node.state();
+    if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
+        let (tasks, node) = (node.tasks.clone(), node.clone());
+        tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, ControlRequest::Resumed(id)).await });
+    }
+    show(control, &id.into()).await
+}
+
+/// Has the sender compare both sides before it sends anything more.
+pub async fn resync(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(control, vm).await?;
+    control.node.proposer.commit(Command::Resync(id)).await?;
+    told(control, id, "resync_asked", "will be compared with its replica");
+    show(control, &id.into()).await
+}
+
+/// Has the sender count from zero.
+pub async fn reset_statistics(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(control, vm).await?;
+    let (node, state) = (&control.node, control.node.state());
+    let sender = state.primaries.get(&id).and_then(|primary| primary.sender);
+    let sender = sender.ok_or_else(|| {
+        Refusal::new(Class::Failed, "no_sender", "no node of this cluster sends the VM now").field("vm")
+    })?;
+    if sender == node.me {
+        control.senders.reset_statistics(id)?;
+    } else {
+        let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
+        let ask = ControlRequest::ResetStatistics(id);
+        match node.calls.call(&target, Alpn::Control, &ask, SENDER_DEADLINE).await {
+            Ok(ControlAnswer::Done) => {}
+            Ok(ControlAnswer::Refused(refusal)) => return Err(refusal),
+            Ok(_) => {
+                return Err(mismatched("the sender"));
+            }
+            Err(error) => {
+                let message = format!("{}, which sends it, does not answer: {error}", name(&state, sender));
+                return Err(Refusal::new(Class::Unreachable, "sender_unreachable", message)
+                    .remedy("`landfall node list` shows its state"));
+            }
+        }
+    }
+    told(control, id, "statistics_reset", "has new statistics, which start at zero");
+    show(control, &id.into()).await
+}
+
+pub(crate) fn told(control: &Parts, vm: VmId, kind: &'static str, what: &str) {
+    let node = &control.node;
+    let named = committed_names(&node.state()).remove(&vm).unwrap_or_default();
+    node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));
+}
+
+/// The VM, which is replicated at either side.
+async fn replicated(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = resolve(&control.node, vm).await?;
+    let state = control.node.state();
+    if state.primaries.contains(&id) || state.replicas.contains(&id) {
+        return Ok(id);
+    }
+    Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
+        .field("vm")
+        .remedy("enable its replication first: `landfall vm enable VM --to CAP`"))
+}
+
+/// The VM, which must be a primary of this cluster.
+pub(crate) async fn sent_from_here(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = replicated(control, vm).await?;
+    match control.node.state().replicas.get(&id) {
+        None => Ok(id),
+        Some(replica) => Err(Refusal::new(Class::Refused, "is_replica_here", format!("{vm} is a replica here"))
+            .field("vm")
+            .remedy(format!("run the command in the primary's cluster, {}", replica.primary))),
+    }
+}

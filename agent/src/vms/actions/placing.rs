@@ -1,0 +1,98 @@
+//! The first placement of a VM's replica, and what its images are like by then.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::id::{DiskFormat, DiskTarget};
+use landfall_proto::level::Level;
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::control::LocalImage;
+use landfall_proto::model::VmSpec;
+
+use crate::vms::parts::Parts;
+use landfall_api::shapes::vm::{PassedOver, VmEnable};
+
+/// How long the replica's cluster may take.
+const PLACE_DEADLINE: Duration = Duration::from_secs(20);
+
+/// The first level in which what an image is like can be said.
+const SAYS_IMAGES: Level = Level(2);
+
+/// The formats of the images of `vm`, where this cluster can commit them.
+pub(crate) fn formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
+    let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
+    let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
+    if level >= SAYS_IMAGES { formats.collect() } else { BTreeMap::new() }
+}
+
+/// What the images of `vm` take of its disks; `None` where that is not known of each, or is all of them.
+fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
+    let of = |target: &DiskTarget| images.iter().find(|image| image.target == *target)?.allocated;
+    let sum = |bytes: u64, more: u64| bytes.saturating_add(more);
+    let held = vm.disks.iter().try_fold(0, |bytes, disk| Some(sum(bytes, of(&disk.target)?.min(disk.bytes))))?;
+    let all = vm.disks.iter().fold(0, |bytes, disk| sum(bytes, disk.bytes));
+    (held < all).then_some(held)
+}
+
+/// Finds a node for the replica of `vm`, whose images are `images`.
+pub(crate) async fn place(
+    control: &Parts,
+    request: &VmEnable,
+    vm: &VmSpec,
+    images: &[LocalImage],
+) -> Result<Location, Refusal> {
+    let VmEnable { to, frequency_seconds: frequency, recovery_points, take_over, .. } = request;
+    let recovery_points = recovery_points.get();
+    if *take_over {
+        return control.senders.take_over(to, vm, *frequency, recovery_points).await;
+    }
+    let state = control.node.state();
+    let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= SAYS_IMAGES);
+    let (Some(peer), Some(allocated)) = (peer, allocated(vm, images)) else {
+        return control.senders.place(to, vm, *frequency, recovery_points).await;
+    };
+    let broker = BrokerClient::new(control.node.calls.clone(), to.clone(), peer.list.dialled().collect());
+    let (frequency, lineage) = (*frequency, state.lineage(vm.id));
+    let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
+    let (at, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
+    let told = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
+    control.placements.record(&state, vm.id, told);
+    Ok(at)
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::VmId;
+    use landfall_proto::model::DiskSpec;
+
+    use super::*;
+
+    fn image(target: &str, allocated: Option<u64>) -> LocalImage {
+        let (target, format) = (target.parse().unwrap(), "raw".parse().unwrap());
+        LocalImage { target, path: "/disk".to_owned(), format, allocated }
+    }
+
+    #[test]
+    fn a_thin_vm_says_what_it_holds_and_one_that_is_full_or_not_known_says_nothing() {
+        let disk = |target: &str| DiskSpec { target: target.parse().unwrap(), bytes: 100 };
+        let vm = VmSpec {
+            id: VmId(uuid::Uuid::from_u128(7)),
+            name: "web".parse().unwrap(),
+            disks: vec![disk("vda"), disk("vdb")],
+            adapters: Vec::new(),
+            launch: Default::default(),
+        };
+        let held = |one, two| allocated(&vm, &[image("vda", one), image("vdb", two), image("vdc", Some(9))]);
+        assert_eq!(held(Some(10), Some(20)), Some(30));
+        assert_eq!(held(Some(10), Some(5000)), Some(110), "tables and snapshots are not in the replica");
+        assert_eq!((held(Some(100), Some(120)), held(Some(1), None)), (None, None));
+        assert_eq!(allocated(&vm, &[image("vda", Some(1))]), None);
+
+        let images = [image("vda", None), image("vdc", None)];
+        let recorded = formats(SAYS_IMAGES, &vm, &images);
+        assert_eq!(recorded.keys().map(DiskTarget::as_str).collect::<Vec<_>>(), ["vda"], "replicated disks alone");
+        assert!(formats(Level::FIRST, &vm, &images).is_empty());
+    }
+}

@@ -1,0 +1,102 @@
+//! `failover planned`: what it would do, and whether the VM can run where it goes.
+
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Primary;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::decide::failover::obstacles;
+use crate::failover::there::{There, ask_there};
+use crate::node::Node;
+use crate::vms::status::census::{ask, name};
+use landfall_api::shapes::failover::FailoverPlan;
+use landfall_vm::instant::Note;
+use landfall_vm::naming;
+
+/// How long the VM's node may take to ask its hypervisor for the VM's state.
+const NOTES_DEADLINE: Duration = Duration::from_secs(10);
+
+/// What it would do, and everything that stands in its way here.
+pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
+    let Some(primary) = state.primaries.get(&vm) else {
+        let refusal = Refusal::new(Class::NotFound, "no_primary", format!("VM {vm} is not a primary of this cluster"));
+        let remedy = "run the command in the primary's cluster";
+        return blockers.push(refusal.field("vm").remedy(remedy));
+    };
+    plan.node = primary.sender.map(|member| name(state, member));
+    (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
+    plan.command.clone_from(&primary.vm.launch.command);
+    plan.warnings.extend(naming::note(&primary.vm.launch));
+    plan.steps = vec![
+        "stop the VM and prevent its start".to_owned(),
+        "send its last changes and wait until they are acknowledged".to_owned(),
+        "commit here that this cluster gives up the right to run it".to_owned(),
+        format!("{} commits that it takes this right, and starts the VM", primary.to),
+    ];
+    if state.departures.contains(&vm) {
+        let message = format!("{} already has a planned failover", primary.vm.name);
+        let refusal = Refusal::new(Class::Refused, "failing_over", message).field("vm");
+        blockers.push(refusal.remedy("`landfall failover status VM` shows how far it is"));
+    }
+    if primary.stopped.is_some() || primary.sender.is_none() || !primary.rivals.is_empty() {
+        let message = format!("{} is not being replicated now", primary.vm.name);
+        let refusal = Refusal::new(Class::Refused, "not_replicating", message).field("vm");
+        blockers.push(refusal.remedy("`landfall vm show VM` shows the reasons"));
+    }
+    if let Some(rival) = state.rivals.get(&vm) {
+        let message = format!("{} runs a branch of {}", rival.from, primary.vm.name);
+        let refusal = Refusal::new(Class::Refused, "branched", message).field("vm");
+        blockers.push(
+            refusal.remedy("decide which one is kept: `landfall failover resolve VM --keep here` or `--keep there`"),
+        );
+    }
+}
+
+/// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
+pub(crate) async fn prepare_there(
+    node: &Node,
+    state: &State,
+    vm: VmId,
+    plan: &mut FailoverPlan,
+    blockers: &mut Vec<Refusal>,
+) {
+    let Some(primary) = state.primaries.get(&vm).filter(|_| !state.departures.contains(&vm)) else { return };
+    if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
+        let remedy = crate::decide::night::remedy(state, vm).unwrap_or_default();
+        plan.warnings
+            .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
+    }
+    let (notes, there) = tokio::join!(sender_notes(node, state, primary), ask_there(node, state, primary));
+    blockers.extend(obstacles(&primary.vm, notes));
+    plan.warnings.extend(super::network::way_home(state, vm));
+    match there {
+        There::Kept(refusal) => blockers.push(refusal),
+        There::Silent => {
+            let told = format!("{} does not answer: it is unknown whether the VM can be started there", primary.to);
+            plan.warnings.push(told);
+        }
+        There::Runs | There::Off | There::Untold => {}
+    }
+}
+
+/// What the service of the node that has the VM notes of it. If that is not known in time, the node checks it itself
+/// before it stops the VM.
+async fn sender_notes(node: &Node, state: &State, primary: &Primary) -> Vec<Note> {
+    let vm = Some(primary.vm.id);
+    let live = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true));
+    match live.and_then(|sender| state.members.get(&sender)) {
+        Some(member) if member.id == node.me => {
+            let now = async { node.vms.service()?.obstacles(primary.vm.id).await };
+            tokio::time::timeout(NOTES_DEADLINE, now).await.ok().and_then(Result::ok).unwrap_or_default()
+        }
+        Some(member) => match ask(node, member, &ControlRequest::Notes(Form, vm), NOTES_DEADLINE).await {
+            Ok(ControlAnswer::Notes(_, notes)) => notes,
+            _ => Vec::new(),
+        },
+        None => Vec::new(),
+    }
+}

@@ -1,0 +1,83 @@
+//! `vm start` and `vm stop`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::vm::{VmPower, VmSelector, VmState};
+use landfall_proto::alpn::Alpn;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest, LocalVm};
+use landfall_proto::model::Member;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::service::STOP_DEADLINE;
+
+use crate::decide::night;
+use crate::node::Node;
+use crate::node::targets::control_target;
+use crate::vms::status::census::{of_node, resolve};
+
+/// How long another node may take: as long as its VM service, and a little.
+const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
+
+/// Starts or stops a VM on the node that has it.
+pub(crate) async fn set(node: &Node, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+    let (id, state) = (resolve(node, vm).await?, node.state());
+    let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
+        Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
+    });
+    let mut places: Vec<(&Member, LocalVm)> = join_all(asked).await.into_iter().flatten().collect();
+    // libvirt may have it defined on several nodes: a second one must never start it over the same disks.
+    if places.iter().any(|(_, local)| local.running) {
+        places.retain(|(_, local)| local.running);
+    } else if let Some(sender) = state.primaries.get(&id).and_then(|primary| primary.sender) {
+        places.retain(|(member, _)| member.id == sender);
+    }
+    let refused = |code, why: &str, remedy: String| {
+        Err(Refusal::new(Class::Refused, code, format!("{vm} {why}")).field("vm").remedy(remedy))
+    };
+    match places.as_slice() {
+        [(member, local)] => Ok(vec![set_at(node, member, local, on).await?]),
+        [] if state.replicas.contains(&id) && !state.promotions.contains(&id) => {
+            refused("vm_is_replica", "is a replica in this cluster", night::remedy(&state, id).unwrap_or_default())
+        }
+        [] => refused("no_node", "is on no node that answers", "`landfall node list` shows which is down".to_owned()),
+        several => {
+            let nodes: Vec<&str> = several.iter().map(|(member, _)| member.node.as_str()).collect();
+            refused(
+                "on_several_nodes",
+                &format!("is on {}", nodes.join(" and ")),
+                "remove it from all but one of them".to_owned(),
+            )
+        }
+    }
+}
+
+/// Stops all VMs of this node at the same time. One that fails does not keep the others running.
+pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
+    // Refused while the service is silent: an empty list would say that nothing runs.
+    let (reports, state) = (node.vms.service()?.list().await?, node.state());
+    let me = state.members.get(&node.me).ok_or_else(|| Refusal::not_found("node", node.name.as_str()))?;
+    let running = reports.into_iter().filter(|report| report.state == VmState::Running);
+    let running: Vec<_> =
+        running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();
+    join_all(running.iter().map(|local| set_at(node, me, local, false))).await.into_iter().collect()
+}
+
+async fn set_at(node: &Node, member: &Member, local: &LocalVm, on: bool) -> Result<VmPower, Refusal> {
+    let (uuid, name) = (local.vm.id, local.vm.name.to_string());
+    if member.id == node.me {
+        node.vms.power(uuid, on).await?;
+    } else {
+        let target =
+            control_target(&node.state(), member.id).ok_or_else(|| Refusal::not_found("node", member.node.as_str()))?;
+        let answer = node.calls.call(&target, Alpn::Control, &ControlRequest::Power(Form, uuid, on), DEADLINE).await?;
+        if let ControlAnswer::Refused(refusal) = answer {
+            return Err(refusal);
+        }
+    }
+    let (vm_state, word) = if on { (VmState::Running, "started") } else { (VmState::Stopped, "stopped") };
+    node.events
+        .record(Happening::info("vm_power", format!("{name} was {word} on request")).vm(uuid).node(&member.node));
+    Ok(VmPower { uuid, name, node: member.node.clone(), vm_state })
+}

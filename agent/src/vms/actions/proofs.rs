@@ -1,0 +1,169 @@
+//! `point verify`, and what a failover does about a point that nobody has read back.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::message::control::{ControlAnswer, ControlRequest, Point, PointState, ProofFigures};
+use landfall_proto::{Class, Refusal};
+use tokio::time::{Instant, sleep};
+
+use super::points::{holder_of, point_of};
+use crate::node::answers::mismatched;
+use crate::node::targets::control_target;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::name;
+use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+
+/// How often a wait asks how far it is.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long the holder may take to say it.
+const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
+pub async fn verify(control: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
+    let (id, member, holder) = holder_of(control, vm).await?;
+    let point = point_of(&holder.points, request.point)?;
+    if point.state == PointState::Unreachable {
+        return Err(Refusal::new(
+            Class::Unreachable,
+            "point_unreachable",
+            "the point is on a node that does not answer",
+        )
+        .field("point")
+        .remedy("`landfall point list VM` shows the nodes that have it"));
+    }
+    let state = control.node.state();
+    let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
+    let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
+    let wait = request.wait_seconds;
+    let there = join_all(others.iter().map(|other| prove(control, id, *other, point.sequence, wait)));
+    let (figures, there) = tokio::join!(prove(control, id, member, point.sequence, wait), there);
+    let figures = figures?;
+    refuse_unread(&figures, wait)?;
+    refuse_damage(&name(&state, member), &figures)?;
+    let mut copies = vec![proof(name(&state, member), Ok(figures.clone()))];
+    for (other, found) in others.into_iter().zip(there) {
+        let node = name(&state, other);
+        match found {
+            Ok(figures) => {
+                refuse_unread(&figures, wait)?;
+                refuse_damage(&node, &figures)?;
+                copies.push(proof(node, Ok(figures)));
+            }
+            Err(refusal) => copies.push(proof(node, Err(refusal))),
+        }
+    }
+    Ok(PointProof {
+        uuid: id,
+        point: figures.point,
+        root: figures.root.into(),
+        bytes: figures.bytes,
+        read_bytes: figures.read_bytes,
+        verified_at: figures.verified_at.map(Into::into),
+        repaired: figures.repaired,
+        copies,
+    })
+}
+
+/// Whether a point was read to its end.
+fn is_read(figures: &ProofFigures) -> bool {
+    figures.verified_at.is_some() || figures.damage.is_some()
+}
+
+/// Refuses a point that is still being read when `wait` is over.
+fn refuse_unread(figures: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
+    let Some(wait) = wait.filter(|_| !is_read(figures)) else { return Ok(()) };
+    let missing = format!("{} of {} bytes are read", figures.read_bytes, figures.bytes);
+    Err(timed_out("the point is being read back", &missing, wait))
+}
+
+fn refuse_damage(node: &NodeName, figures: &ProofFigures) -> Result<(), Refusal> {
+    let Some(damage) = &figures.damage else { return Ok(()) };
+    let message = format!("point {} is damaged at {node}: {damage}", figures.point);
+    let remedy = "damage is repaired automatically from another copy; a damaged newest point is also compared with its \
+        primary automatically, or immediately with `landfall vm resync VM` in the primary's cluster";
+    Err(Refusal::new(Class::Failed, "damaged", message).field("point").remedy(remedy))
+}
+
+fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
+    let (found, fault) = match found {
+        Ok(figures) => (Some(figures), None),
+        Err(refusal) => (None, Some(refusal.message)),
+    };
+    let (read_bytes, verified_at) =
+        found.as_ref().map_or((0, None), |figures| (figures.read_bytes, figures.verified_at));
+    let repaired = found.and_then(|figures| figures.repaired);
+    CopyProof { node, read_bytes, verified_at: verified_at.map(Into::into), repaired, fault }
+}
+
+/// Lets `member` read a point back, and waits until it is through, or `wait` is over; says how far it is.
+async fn prove(
+    control: &Parts,
+    vm: VmId,
+    member: MemberId,
+    point: u64,
+    wait: Option<WaitSeconds>,
+) -> Result<ProofFigures, Refusal> {
+    let deadline = wait.map(|wait| Instant::now() + wait.duration());
+    let mut begin = true;
+    loop {
+        let figures = ask(control, vm, member, point, begin).await?;
+        if is_read(&figures) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
+            return Ok(figures);
+        }
+        begin = false;
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn ask(control: &Parts, vm: VmId, member: MemberId, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
+    let node = &control.node;
+    if member == node.me {
+        return Box::pin(control.replicas.prove(vm, Some(point), begin)).await;
+    }
+    let state = node.state();
+    let target = control_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
+    let request = ControlRequest::Prove { vm, point: Some(point), begin };
+    match node.calls.call(&target, Alpn::Control, &request, FIGURES_DEADLINE).await {
+        Ok(ControlAnswer::Proof(figures)) => Ok(figures),
+        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
+        Ok(_) => Err(mismatched("the holder")),
+        Err(error) => Err(Refusal::new(Class::Unreachable, "holder_unreachable", error.to_string())),
+    }
+}
+
+/// How long a failover waits for its point to be read where no other time was given.
+const FAILOVER_SECONDS: u64 = 45;
+
+/// Reads the chosen point back before anything is begun from it. A damaged one is refused.
+pub(crate) async fn before_failover(
+    control: &Parts,
+    vm: VmId,
+    member: MemberId,
+    point: &Point,
+    wait: Option<WaitSeconds>,
+) -> Result<(), Refusal> {
+    let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_SECONDS), Ok)?;
+    let figures = prove(control, vm, member, point.sequence, Some(wait)).await?;
+    refuse_unread(&figures, Some(wait)).map_err(|refusal| {
+        refusal.remedy(
+            "verification continues automatically: repeat the command later, or start immediately with \
+             --skip-verify",
+        )
+    })?;
+    figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)))
+}
+
+/// The refusal to fail over to a damaged point.
+pub(crate) fn damaged(point: &Point, damage: &str) -> Refusal {
+    let message = format!("point {} is damaged: {damage}", point.sequence);
+    Refusal::new(Class::Refused, "damaged", message).field("point").remedy(
+        "choose another point (`landfall point list VM`), or start the VM with this damage: `landfall \
+         failover unplanned VM --force`",
+    )
+}

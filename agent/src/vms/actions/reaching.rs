@@ -1,0 +1,113 @@
+//! Whether a VM of this node can be sent to another cluster: its data ports are tried before anything is placed there.
+//!
+//! Control and data have ports of their own, and a firewall that knows only the first one lets a replication be enabled
+//! that never sends anything.
+
+use futures_util::stream::{self, StreamExt};
+use landfall_proto::alpn::Alpn;
+use landfall_proto::close::Close;
+use landfall_proto::endpoint::DialError;
+use landfall_proto::id::Fqdn;
+use landfall_proto::model::Member;
+use landfall_proto::{Class, Refusal};
+
+use crate::node::Node;
+use crate::node::reach::Way;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::resolve;
+use crate::vms::status::show;
+use landfall_api::shapes::vm::VmSelector;
+
+/// Nodes that are tried at one time.
+const AT_ONCE: usize = 16;
+
+/// The code of a wait that has ended first.
+const TIMED_OUT: &str = "timed_out";
+
+/// Refuses to replicate a VM of this node to `to` where that cluster answers, and none of its data ports does. A VM of
+/// another node is left to that node, whose ways are its own.
+pub(crate) async fn check_data_ports(control: &Parts, vm: &VmSelector, to: &Fqdn) -> Result<(), Refusal> {
+    let node = &control.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    let Some(peer) = state.peers.get(to).filter(|_| !state.primaries.contains(&id) && node.vms.vm(id).is_some()) else {
+        return Ok(());
+    };
+    let hosts: Vec<Member> = peer.list.members.iter().filter(|member| !member.witness).cloned().collect();
+    if answers(node, &peer.list.cap, &hosts, Alpn::Data).await
+        || !answers(node, &peer.list.cap, &hosts, Alpn::Control).await
+    {
+        return Ok(());
+    }
+    Err(closed(node.name.as_str(), to, &hosts))
+}
+
+/// Whether anybody answers at that port of any of `hosts`, whatever it says.
+async fn answers(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> bool {
+    let tries = hosts.iter().map(|member| Way::to(cap, member, port)).map(|way| async move {
+        match node.calls.endpoint(way.alpn).dial(&way.target, way.alpn).await {
+            Ok(link) => {
+                link.close(Close::Done, "only looked whether it can be reached");
+                true
+            }
+            Err(DialError::Silent(_)) => false,
+            Err(_) => true,
+        }
+    });
+    let mut tried = stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE);
+    while let Some(answered) = tried.next().await {
+        if answered {
+            return true;
+        }
+    }
+    false
+}
+
+fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
+    let ports: Vec<String> = hosts.iter().map(|member| format!("{} ({})", member.data, member.node)).collect();
+    let ports = ports.join(", ");
+    let message = format!("{to} answers, but {from} does not reach its data port at {ports}: nothing could be sent");
+    Refusal::new(Class::Unreachable, "data_port_closed", message).field("to").remedy(format!(
+        "allow UDP from {from} to {ports} through the firewalls of both sites, then repeat the command; `landfall \
+         doctor` tries every way between the nodes"
+    ))
+}
+
+/// `refusal` of a wait for the first point, with what mends the reason why there is none.
+pub(crate) async fn with_remedy(control: &Parts, vm: &VmSelector, refusal: Refusal) -> Refusal {
+    if refusal.code != TIMED_OUT {
+        return refusal;
+    }
+    let shown = show(control, vm).await.ok();
+    let remedy = shown.and_then(|vm| vm.status.health_details.into_iter().find_map(|reason| reason.remedy));
+    match remedy {
+        Some(remedy) => refusal.remedy(remedy),
+        None => refusal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Fingerprint, MemberId};
+
+    use super::*;
+
+    #[test]
+    fn a_closed_port_is_told_with_what_to_open() {
+        let host = Member {
+            id: MemberId::from_number(1),
+            node: "r1".parse().unwrap(),
+            fqdn: "r1.contoso.com".parse().unwrap(),
+            key: Fingerprint([0; 32]),
+            control: "10.0.0.11:7443".parse().unwrap(),
+            data: "10.0.0.11:7444".parse().unwrap(),
+            witness: false,
+        };
+        let refusal = closed("p1", &"r.contoso.com".parse().unwrap(), &[host]);
+        let remedy = refusal.remedy.unwrap();
+        assert!(
+            refusal.message.contains("10.0.0.11:7444 (r1)")
+                && remedy.starts_with("allow UDP from p1 to 10.0.0.11:7444")
+        );
+    }
+}

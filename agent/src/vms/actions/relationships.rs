@@ -1,0 +1,300 @@
+//! `vm locate`, `enable`, `disable` and `move`: what an operator does to a relationship.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
+use landfall_proto::level::Since;
+use landfall_proto::message::control::LocalVm;
+use landfall_proto::model::{Command, Frequency, Outcome, Replica, VmSpec};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::state::check_start;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::placing;
+use crate::cluster::owner::farewells;
+use crate::decide::farewell::{PeerNotice, REPLICA_LEFT};
+use crate::node::Node;
+use crate::node::assignment;
+use crate::node::peers;
+use crate::node::sight;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{census, committed_names, resolve};
+use crate::vms::status::places;
+use crate::vms::status::{primary_status, show};
+use landfall_api::events::Happening;
+use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_vm::service::{fault_beside_untracked, fault_without};
+
+/// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
+const CLAIM_WAIT: Duration = Duration::from_secs(3);
+
+/// How long `vm enable` waits until the images of a VM that was just found have been looked at.
+const MEASURE_WAIT: Duration = Duration::from_secs(5);
+
+/// How often a wait looks again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Where the replica is received: of a replica here, or of a primary by what its CAP answers.
+pub async fn locate(control: &Parts, vm: &VmSelector) -> Result<VmLocation, Refusal> {
+    let node = &control.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    let at = match (state.replicas.get(&id), state.primaries.get(&id)) {
+        (Some(replica), _) => assignment::location(&state, replica)?,
+        (None, Some(primary)) => control.senders.locate(primary).await?,
+        (None, None) => {
+            return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
+                .field("vm")
+                .remedy("enable its replication first: `landfall vm enable VM --to CAP`"));
+        }
+    };
+    Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
+}
+
+/// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
+pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
+    let node = &control.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    if let Some(primary) = state.primaries.get(&id) {
+        return Err(Refusal::new(
+            Class::Refused,
+            "already_enabled",
+            format!("{vm} already replicates to {}", primary.to),
+        )
+        .field("vm")
+        .remedy(
+            "to change its options, run `landfall vm set`; to replicate it elsewhere, run `landfall vm disable` \
+             first, which also ends its recovery points there",
+        ));
+    }
+    let (host, local) = measured(node, vm, id, &request).await?;
+    if !state.peers.contains(&request.to) {
+        let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
+        return Err(Refusal::new(
+            Class::NotFound,
+            "unknown_peer",
+            format!("this cluster is not paired with {}", request.to),
+        )
+        .field("to")
+        .remedy(format!(
+            "pair the clusters first: `landfall peer invite` there, then `landfall peer accept CODE` here; paired \
+             with this cluster: {}",
+            if known.is_empty() { "none".to_owned() } else { known.join(", ") }
+        )));
+    }
+    // Checked where it is committed, too; by then the other side would have placed a replica.
+    check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
+    let replicated = without(&local.vm, &request.exclude)?;
+    let images = places::images(control, &host, id).await;
+    let placed = placing::place(control, &request, &replicated, &images).await?;
+    let formats = Since(placing::formats(state.level, &replicated, &images));
+    let command = Command::Enable {
+        vm: Box::new(replicated),
+        to: request.to.clone(),
+        frequency: request.frequency_seconds,
+        recovery_points: request.recovery_points.get(),
+        starts_at: request.start_at.map(|start| start.0),
+        limit: request.limit,
+        excluded: request.exclude.clone(),
+        formats,
+    };
+    node.proposer.commit(command).await?;
+    let told = format!("{} replicates to {}, where {} receives it", local.vm.name, request.to, placed.node);
+    node.events.record(Happening::info("replication_enabled", told).vm(id).node(&placed.node));
+    // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
+    drop(timeout(CLAIM_WAIT, begun(control, id)).await);
+    if let Some(wait) = request.wait_seconds {
+        first_point(control, id, wait).await?;
+    }
+    let mut detail = show(control, &VmSelector::from(id)).await?;
+    detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
+    detail.status.epoch.get_or_insert(placed.epoch);
+    Ok(detail)
+}
+
+/// The VM as it is on a live node, without a fault of a disk that is replicated, and the node. One that was found a moment
+/// ago is waited for: its images are looked at in the background.
+async fn measured(node: &Node, vm: &VmSelector, id: VmId, request: &VmEnable) -> Result<(NodeName, LocalVm), Refusal> {
+    if request.untracked && request.frequency_seconds != Frequency::QuarterHour {
+        let seconds = u32::from(request.frequency_seconds).to_string();
+        return Err(Refusal::invalid("frequency", &seconds, "use 900 with --untracked: each cycle reads whole disks"));
+    }
+    let fault_of = if request.untracked { fault_beside_untracked } else { fault_without };
+    let deadline = Instant::now() + MEASURE_WAIT;
+    loop {
+        let mut census = census(node).await;
+        let (host, report) = census.local.remove(&id).ok_or_else(|| {
+            Refusal::new(Class::NotFound, "not_found", format!("no live node of this cluster has the VM {vm}"))
+                .field("vm")
+        })?;
+        match &fault_of(report.fault.clone(), &request.exclude) {
+            None => return Ok((host, report)),
+            Some(fault) if Code::of(fault) == Some(Code::NotMeasured) && Instant::now() < deadline => {
+                sleep(CHECK_INTERVAL).await;
+            }
+            Some(fault) => return Err(fault.clone()),
+        }
+    }
+}
+
+/// The VM without the disks that are not to be replicated: the description that leaves this cluster does not name them.
+fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
+    let targets: Vec<&str> = vm.disks.iter().map(|disk| disk.target.as_str()).collect();
+    if let Some(unknown) = excluded.iter().find(|target| !targets.contains(&target.as_str())) {
+        let remedy = format!("the VM's disks are: {}", targets.join(", "));
+        return Err(Refusal::invalid("exclude", unknown.as_str(), &remedy));
+    }
+    let replicated = vm.clone().without(excluded);
+    if replicated.disks.is_empty() && !vm.disks.is_empty() {
+        return Err(Refusal::invalid("exclude", &targets.join(","), "leave at least one disk to replicate"));
+    }
+    Ok(replicated)
+}
+
+/// Waits until a node sends the VM and says so, or it is not replicated any more.
+async fn begun(control: &Parts, vm: VmId) {
+    loop {
+        let state = control.node.state();
+        let Some(primary) = state.primaries.get(&vm) else { return };
+        if primary_status(control, &state, primary).await.1.is_some() {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn first_point(control: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(), Refusal> {
+    let deadline = Instant::now() + wait.duration();
+    loop {
+        let state = control.node.state();
+        let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
+        let (status, sender) = primary_status(control, &state, primary).await;
+        if sender.is_some_and(|sender| sender.acknowledged.is_some()) {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let why =
+                status.health_reasons.first().cloned().unwrap_or_else(|| "the initial copy is running".to_owned());
+            return Err(timed_out("replication is enabled", &format!("no point is acknowledged yet: {why}"), wait));
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Ends the replication of a VM.
+pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
+    let node = &control.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    let named = committed_names(&state).get(&id).cloned().unwrap_or_default();
+    let (mut replica_left, mut ends_by_itself) = (None, false);
+    if let Some(primary) = state.primaries.get(&id) {
+        let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
+        let answer = control.senders.give_up(primary).await;
+        let told = farewells::record_answer(node, id, &primary.to, at, &answer).await;
+        if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (told, answer) {
+            let waits = node.state().farewells.contains(&(id, primary.to.clone()));
+            ends_by_itself = told == PeerNotice::Again && waits;
+            let then = if ends_by_itself { "; it is notified as soon as it answers" } else { "" };
+            let told = format!(
+                "the replication of {named} is disabled here, but {} keeps its replica: {refusal}{then}",
+                primary.to
+            );
+            node.events.record(Happening::warning(REPLICA_LEFT, told).vm(id));
+            replica_left = Some(refusal.message);
+        }
+    } else if let Some(detach) = super::resolving::detaching(control, &state, id).await? {
+        node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
+    } else if state.replicas.contains(&id) {
+        node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
+    } else {
+        return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated")).field("vm"));
+    }
+    node.events.record(Happening::info("replication_disabled", format!("{named} is no longer replicated")).vm(id));
+    Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
+}
+
+/// Hands a replica to another node of this cluster.
+pub async fn hand_over(control: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+    let node = &control.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    let replica = state.replicas.get(&id).ok_or_else(|| {
+        Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm}"))
+            .field("vm")
+            .remedy("run the command in the replica's cluster")
+    })?;
+    let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
+        let known: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
+        Refusal::not_found("node", request.to.as_str())
+            .field("to")
+            .remedy(format!("the members are {}", known.into_iter().collect::<Vec<_>>().join(", ")))
+    })?;
+    if replica.receiver() != target.id {
+        copied_once(node, replica, request.wait_seconds).await?;
+        let has_it = replica.in_sync.contains(&target.id);
+        if has_it && sight::live(node).get(&target.id) != Some(&true) {
+            let message = format!("{} has the replica and does not answer", target.node);
+            return Err(Refusal::new(Class::Unreachable, "node_unreachable", message)
+                .field("to")
+                .remedy("choose a node that is up; `landfall node list` shows them"));
+        }
+        let command = Command::Handover { vm: id, epoch: replica.epoch, to: Some(target.id) };
+        if let (Outcome::Epoch(epoch), _) = node.proposer.commit(command).await?
+            && epoch != replica.epoch
+        {
+            // It holds the replica by that very commit: nothing is copied.
+            let told = format!("{} has every point of {} and is its holder now", target.node, replica.vm.name);
+            let event = Happening::info("replica_moved", told).vm(id).node(&target.node);
+            node.events.record(event.with("bytes", &0).with("epoch", &epoch));
+            node.tasks.spawn(peers::announce_holder(node.clone(), id, epoch));
+        }
+        if let Some(wait) = request.wait_seconds {
+            handed_over(node, id, target.id, wait).await?;
+        }
+    }
+    let state = node.state();
+    let replica = state.replicas.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
+    let at = assignment::location(&state, replica)?;
+    Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
+}
+
+/// Waits, where the caller waits at all, until the replica has a point: before that there is nothing to hand over.
+async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
+    if replica.acknowledged {
+        return Ok(());
+    }
+    let Some(wait) = wait else {
+        let message = format!("{} has no recovery point yet: its initial copy is running", replica.vm.name);
+        return Err(Refusal::new(Class::Refused, "no_point_yet", message)
+            .field("vm")
+            .remedy("give --wait: the replica is then moved once its first point is complete"));
+    };
+    let vm = replica.vm.id;
+    let mut state = node.consensus.watch_state();
+    let copied = state.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| replica.acknowledged));
+    match timeout(wait.duration(), copied).await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(timed_out("nothing was moved", "the initial copy is not complete", wait)
+            .remedy("`landfall vm show VM` shows how far it is; repeat the command afterwards")),
+    }
+}
+
+async fn handed_over(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> Result<(), Refusal> {
+    let mut state = node.consensus.watch_state();
+    let ended = state.wait_for(|state| {
+        state.replicas.get(&vm).is_none_or(|replica| replica.receiver() == to || replica.handover.is_none())
+    });
+    match timeout(wait.duration(), ended).await {
+        Ok(Ok(state)) if state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == to) => Ok(()),
+        Ok(_) => {
+            Err(Refusal::new(Class::Failed, "handover_ended", "the move was given up: the replica stays on its node")
+                .remedy("`landfall event tail` shows the reason; then try again"))
+        }
+        Err(_) => Err(timed_out("the move has started", "the node is not yet the holder of the replica", wait)),
+    }
+}

@@ -1,0 +1,182 @@
+//! `failover reverse` and `failover resolve`: what they would do, and what stands in their way.
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::{FailoverStep, PromotionState, Side};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::failover::ask_to_keep;
+use crate::node::answers::mismatched;
+use crate::node::peers;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::name;
+use landfall_api::shapes::failover::FailoverPlan;
+
+fn nothing(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, "no_failover", format!("VM {vm} is not failed over to this cluster"))
+        .field("vm")
+        .remedy(
+            "`landfall failover status VM` shows its failover; run the command in the cluster where the VM runs \
+             now",
+        )
+}
+
+/// Everything that stands in the way of replicating the other way, here and at the other cluster.
+pub(crate) async fn prepare_reverse(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    plan: &mut FailoverPlan,
+    blockers: &mut Vec<Refusal>,
+) {
+    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else {
+        return blockers.push(nothing(vm));
+    };
+    plan.node = Some(name(state, promotion.holder));
+    plan.point = Some(promotion.point.sequence);
+    (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
+    plan.steps = vec![
+        format!("{} makes a replica of the disks that the VM had there", replica.primary),
+        "the VM continues to run here, as a primary of this cluster".to_owned(),
+        "both sides are compared by hash, and only the differences are sent".to_owned(),
+    ];
+    if promotion.order.is_none() {
+        let told = format!(
+            "what the VM wrote at {} after point {} is set aside there",
+            replica.primary, promotion.point.sequence
+        );
+        plan.warnings.push(told);
+    }
+    if let Some(blocker) = State::not_final(promotion) {
+        blockers.push(blocker);
+    }
+    if promotion.state == PromotionState::Reversing {
+        plan.warnings.push("its replication is already being reversed".to_owned());
+    }
+    match ask_to_keep(&control.node, state, vm, promotion, true).await {
+        Ok(there) => blockers.extend(
+            there
+                .into_iter()
+                .map(|blocker| Refusal { message: format!("at {}: {}", replica.primary, blocker.message), ..blocker }),
+        ),
+        Err(refusal) if refusal.code == "peer_unreachable" => {
+            let message = format!("{} does not answer", replica.primary);
+            blockers.push(Refusal { message, ..refusal }.remedy(format!(
+                "repeat this once that site is back; the VM runs on meanwhile. If it is gone for good: `landfall \
+                 failover complete {vm}`, then `landfall vm disable {vm}`"
+            )));
+        }
+        Err(refusal) => blockers.push(refusal),
+    }
+}
+
+/// What choosing a branch would do.
+pub(crate) fn prepare(
+    state: &State,
+    vm: VmId,
+    keep: Option<Side>,
+    plan: &mut FailoverPlan,
+    blockers: &mut Vec<Refusal>,
+) {
+    let Some(keep) = keep else {
+        return blockers.push(Refusal::invalid("keep", "", "choose the branch to keep: `here` or `there`"));
+    };
+    let steps: &[&str] = match (state.rivals.get(&vm), state.promotions.get(&vm).filter(|found| found.order.is_none()))
+    {
+        (Some(rival), _) => {
+            plan.point = Some(rival.point.sequence);
+            match keep {
+                Side::Here => &[
+                    "the other cluster stops its VM, and keeps what it wrote as a branch beside the replica",
+                    "both sides are compared, and replication continues from here",
+                ],
+                Side::There => &[
+                    "stop the VM here and prevent its start; its disks are kept",
+                    "`landfall failover complete` and `landfall failover reverse`, run in the other cluster, then \
+                     make a replica of it",
+                ],
+            }
+        }
+        (None, Some(promotion)) => {
+            plan.point = Some(promotion.point.sequence);
+            plan.node = Some(name(state, promotion.holder));
+            match keep {
+                Side::Here => &[
+                    "the other cluster stops its VM and prevents its start; its disks are kept",
+                    "`landfall failover complete` and `landfall failover reverse`, run here, then make a replica of it",
+                ],
+                Side::There => &[
+                    "stop the VM here, and keep what it wrote as a branch beside the replica",
+                    "replication continues from the other cluster",
+                ],
+            }
+        }
+        (None, None) => {
+            let message = format!("VM {vm} has only one branch, as far as this cluster knows");
+            let refusal = Refusal::new(Class::NotFound, "no_branch", message).field("vm");
+            return blockers
+                .push(refusal.remedy("run `landfall failover status VM` in each cluster to see its branches"));
+        }
+    };
+    plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
+}
+
+/// The command that choosing a branch commits here.
+pub(crate) fn step_of(state: &State, vm: VmId, keep: Option<Side>) -> Result<FailoverStep, Refusal> {
+    let keep = keep.ok_or_else(|| Refusal::invalid("keep", "", "choose the branch to keep: `here` or `there`"))?;
+    if let Some(rival) = state.rivals.get(&vm) {
+        return Ok(FailoverStep::Resolve { id: rival.id, keep });
+    }
+    let promotion = state.promotions.get(&vm).ok_or_else(|| nothing(vm))?;
+    Ok(match keep {
+        Side::There => FailoverStep::Abandon { id: promotion.id, decided_there: false },
+        // The other cluster has given way: nothing changes here.
+        Side::Here => FailoverStep::Start { id: promotion.id },
+    })
+}
+
+/// What ends the replication of a VM that is failed over to this cluster for good: `None` where it is not. Refused
+/// while the other cluster answers that it has the VM, too: then there is a better way.
+pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
+    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else {
+        return Ok(None);
+    };
+    if promotion.state != PromotionState::Completed {
+        return Ok(None);
+    }
+    if let Some(peer) = state.peers.get(&replica.primary)
+        && let Ok(ControlAnswer::Runs(_)) = peers::first_answer(&control.node, peer, &ControlRequest::Runs(vm)).await
+    {
+        let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
+        return Err(Refusal::new(Class::Refused, "other_site_answers", message)
+            .field("vm")
+            .remedy("reverse the replication first: `landfall failover reverse VM`, then `landfall vm disable VM`"));
+    }
+    Ok(Some(FailoverStep::Detach { id: promotion.id }))
+}
+
+/// Where this cluster runs the branch that is kept: the other one decides so, by commit.
+pub(crate) async fn ask_to_give_up(control: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
+    if state.rivals.contains(&vm) {
+        return Ok(());
+    }
+    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else { return Ok(()) };
+    let to = &replica.primary;
+    let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+    let ask = |request: ControlRequest| {
+        let node = control.node.clone();
+        async move { peers::first_answer(&node, peer, &request).await }
+    };
+    let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
+    for request in [ControlRequest::Branch { vm, id, parent, point }, ControlRequest::GiveUp { vm, id }] {
+        match ask(request).await? {
+            ControlAnswer::Done => {}
+            ControlAnswer::Refused(refusal) => return Err(refusal),
+            _ => {
+                return Err(mismatched("the peer"));
+            }
+        }
+    }
+    Ok(())
+}

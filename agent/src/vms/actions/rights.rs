@@ -1,0 +1,73 @@
+//! `failover resolve` of a VM of which this cluster does not know whether it may run it, since it was recovered.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{FailoverStep, PointName, Right, Side};
+use landfall_store::State;
+
+use crate::failover::rights;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::{name, newest};
+use landfall_api::shapes::failover::FailoverPlan;
+
+/// Fills in what a decision would do; the step that carries it out, where there is one.
+pub(crate) async fn prepare(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    keep: Option<Side>,
+    plan: &mut FailoverPlan,
+) -> Result<FailoverStep, Refusal> {
+    let keep =
+        keep.ok_or_else(|| Refusal::invalid("keep", "", "choose the cluster that may run it: `here` or `there`"))?;
+    let right = match rights::ask(&control.node, state, vm, false).await {
+        Ok(right) => right,
+        Err(refusal) => {
+            plan.warnings.push(format!("the other cluster does not answer: {}", refusal.message));
+            Right::Unknown
+        }
+    };
+    let begin = begin_with(control, state, vm, plan).await;
+    plan.steps = steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
+    if state.unknown_rights.get(&vm).is_some_and(|mark| mark.lost_run) && keep == Side::Here {
+        plan.warnings.push("make sure that the node that ran it is off: the VM may still run there".to_owned());
+    }
+    Ok(FailoverStep::Decide { keep, right, begin })
+}
+
+/// The newest point of a replica here.
+async fn begin_with(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    plan: &mut FailoverPlan,
+) -> Option<(landfall_proto::id::Epoch, PointName)> {
+    let replica = state.replicas.get(&vm)?;
+    plan.node = Some(name(state, replica.holder));
+    let holder = release::holder_of(control, state, replica).await.ok()?;
+    let point = newest(&holder.points)?;
+    plan.point = Some(point.sequence);
+    plan.taken_at = Some(point.taken_at.into());
+    Some((replica.epoch, PointName { sequence: point.sequence, root: point.root }))
+}
+
+fn steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
+    let (primary, runs) = (state.primaries.contains(&vm), state.promotions.contains(&vm));
+    match (keep, primary, runs) {
+        (Side::Here, true, _) => vec![
+            "the VM may be started here again",
+            "the other cluster is notified; if it has taken the VM, what it runs is a branch, and you must choose one",
+        ],
+        (Side::There, true, _) => vec!["the VM is stopped here and cannot be started; its disks are kept"],
+        (Side::Here, false, true) => vec!["the failed-over VM continues here, or is started here from its point"],
+        (Side::Here, false, false) => vec!["take the right to run, and start the VM from the newest point here"],
+        (Side::There, false, true) => {
+            vec!["the failed-over VM is stopped here; what it wrote is kept as a branch beside the replica"]
+        }
+        (Side::There, false, false) if matches!(right, Right::Released { .. }) => {
+            vec!["decline the right that the other cluster has released: it may run the VM again"]
+        }
+        (Side::There, false, false) => vec!["the replica remains a replica; the other cluster may run the VM"],
+    }
+}

@@ -1,0 +1,48 @@
+//! The parts of a member, for whatever answers requests or carries out commands.
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Since;
+use landfall_proto::message::control::Figures;
+
+use crate::cluster::membership::enrolment::Papers;
+use crate::decide::health::failed_return;
+use crate::failover::Failover;
+use crate::keep::replicas::Replicas;
+use crate::node::Node;
+use crate::node::placements::Placements;
+use crate::send::senders::Senders;
+
+/// A node, and the handles of what runs on it.
+#[derive(Clone)]
+pub struct Parts {
+    /// This node.
+    pub node: Node,
+    /// The replicas that it holds.
+    pub replicas: Replicas,
+    /// The VMs that it sends.
+    pub senders: Senders,
+    /// What it does for failovers.
+    pub failover: Failover,
+    /// Why other nodes were not taken when its VMs' replicas were placed.
+    pub placements: Placements,
+    /// The files of its identity.
+    pub papers: Papers,
+    /// What it remembers for its operators.
+    pub watch: crate::node::watched::Watch,
+}
+
+impl Parts {
+    /// What this node knows of one VM.
+    pub async fn figures(&self, vm: VmId) -> Figures {
+        let mut holder = self.replicas.figures(vm).await;
+        if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.figures(vm).as_ref())) {
+            holder.fault = Some(fault.to_string());
+        }
+        Figures {
+            read_back_at: Since(holder.as_ref().and(self.replicas.unread(vm)).map(|unread| unread.since)),
+            holder,
+            sender: self.senders.figures(vm),
+            traffic: self.senders.traffic(vm).await,
+        }
+    }
+}

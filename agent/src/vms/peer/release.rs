@@ -1,0 +1,223 @@
+//! Answering the primary's cluster: taking the right to run a VM, declining it, and whether a primary here runs.
+
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
+use landfall_proto::message::control::{
+    ControlAnswer, ControlRequest, HandOffRequest, HolderFigures, PointState, RunFigures,
+};
+use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, PromotionId, Replica};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use crate::decide::failover::not_running;
+use crate::node::targets::control_target;
+use crate::node::vm_list;
+use crate::vms::parts::Parts;
+use landfall_api::events::Happening;
+use landfall_vm::service::MISSING_AT_REPLICA;
+
+/// How long another node of this cluster may take to say what it has: less than the asking peer waits.
+const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// What a peer asks about a VM that it released.
+#[derive(Clone, Copy, Debug)]
+pub struct RightRequest {
+    /// The VM.
+    pub vm: VmId,
+    /// The departure.
+    pub id: PromotionId,
+    /// Its order.
+    pub order: Position,
+    /// The content at which it was released.
+    pub point: PointName,
+    /// What is wanted.
+    pub wish: HandOffRequest,
+}
+
+/// Answers `from`, as its certificate proved it.
+pub async fn answer(control: &Parts, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
+    match carry_out(control, from, asked).await {
+        Ok(answer) => answer,
+        Err(refusal) => ControlAnswer::Refused(refusal),
+    }
+}
+
+async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
+    let RightRequest { vm, id, order, point, wish } = asked;
+    let node = &control.node;
+    let state = node.state();
+    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
+        Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm} for {from}"))
+            .field("vm")
+    })?;
+    // Nor is said what became of it: that may be lost.
+    state.refuse_unknown(vm)?;
+    let taking = wish == HandOffRequest::Take;
+    let standing = state.hand_off(vm, from, id, order);
+    // It would run nowhere: its own cluster, which has stopped it, starts it again.
+    let obstacle = match taking && standing == HandOff::Open {
+        true => obstacle(control, &state, replica).await,
+        false => None,
+    };
+    let step = match wish {
+        HandOffRequest::Look => return Ok(ControlAnswer::HandOff(standing)),
+        // Declined for good: whatever is here of the content, and nothing may be.
+        HandOffRequest::Take if standing == HandOff::Declined => return Ok(ControlAnswer::HandOff(standing)),
+        HandOffRequest::Take if obstacle.is_none() => {
+            let point = present(&holder_of(control, &state, replica).await?, point)?;
+            FailoverStep::Take { epoch: replica.epoch, id, order, from: from.clone(), point }
+        }
+        HandOffRequest::Take | HandOffRequest::Decline => FailoverStep::Decline { id, order, from: from.clone() },
+    };
+    match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await?.0 {
+        Outcome::HandOff(answer) => {
+            let what = if taking { "take" } else { "decline" };
+            let why = obstacle.map_or_else(String::new, |obstacle| format!(" ({obstacle})"));
+            let told = format!("asked by {from} to {what} the right to run {}: {answer:?}{why}", replica.vm.name);
+            node.events.record(Happening::info("failover_hand_off", told).vm(vm).node(&node.name));
+            Ok(ControlAnswer::HandOff(answer))
+        }
+        _ => Err(Refusal::new(Class::Failed, "protocol", "the outcome does not match the hand-over")),
+    }
+}
+
+/// The newest point here; refused where its content is not the released one. Its number may be higher: a sender that
+/// was about to take the next instant of the stopped VM has sent the same content once more.
+fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
+    let newest = holder.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
+    if let Some(newest) = newest
+        && newest.sequence >= point.sequence
+        && newest.root == point.root
+    {
+        return Ok(PointName { sequence: newest.sequence, root: newest.root });
+    }
+    let found = newest.map_or_else(|| "none".to_owned(), |newest| newest.sequence.to_string());
+    let message = format!("the newest point here is {found}, but the released one is {}", point.sequence);
+    Err(Refusal::new(Class::Refused, "other_content", message).field("point"))
+}
+
+/// What the holder of a replica knows of it.
+pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
+    let (node, vm) = (&control.node, replica.vm.id);
+    let silent = || {
+        let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
+        Refusal::new(Class::Unreachable, "holder_unreachable", format!("{holder}, which holds it, does not answer"))
+            .remedy("start that node again, because it has the points; `landfall node list` shows its state")
+    };
+    if replica.holder == node.me {
+        return control.replicas.figures(vm).await.ok_or_else(silent);
+    }
+    let target = control_target(state, replica.holder).ok_or_else(silent)?;
+    match node.calls.call(&target, Alpn::Control, &ControlRequest::Figures(vm), ASK_DEADLINE).await {
+        Ok(ControlAnswer::Figures(figures)) => figures.holder.ok_or_else(silent),
+        _ => Err(silent()),
+    }
+}
+
+/// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` where it does not answer.
+pub async fn run_figures(
+    control: &Parts,
+    state: &State,
+    member: MemberId,
+    vm: VmId,
+) -> Result<Option<RunFigures>, Refusal> {
+    if member == control.node.me {
+        return Ok(control.failover.figures_now(vm).await);
+    }
+    let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
+    let silent = || Refusal::new(Class::Unreachable, "node_silent", format!("{} does not answer", name()));
+    let target = control_target(state, member).ok_or_else(silent)?;
+    match control.node.calls.call(&target, Alpn::Control, &ControlRequest::Run(vm), ASK_DEADLINE).await {
+        Ok(ControlAnswer::Run(figures)) => Ok(figures.map(|figures| *figures)),
+        _ => Err(silent()),
+    }
+}
+
+/// What keeps a replica from being started where it is held. A test shows that it can be, though perhaps without
+/// something that it needs.
+pub async fn obstacle(control: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
+    let vm = replica.vm.id;
+    let fault = run_figures(control, state, replica.holder, vm).await.ok()??.fault;
+    fault.filter(|fault| !state.tests.contains(&vm) || fault.code == MISSING_AT_REPLICA)
+}
+
+/// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.
+async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
+    let vm = replica.vm.id;
+    let Some(promotion) = state.promotions.get(&vm) else {
+        return obstacle(control, state, replica)
+            .await
+            .map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
+    };
+    let Ok(Some(figures)) = run_figures(control, state, promotion.holder, vm).await else {
+        return ControlAnswer::Runs(None);
+    };
+    match not_running(replica, promotion, &figures) {
+        Some(refusal) => ControlAnswer::Refused(refusal),
+        None => ControlAnswer::Runs(Some(figures.step == "running")),
+    }
+}
+
+/// Whether the VM, replicated between `from` and this cluster, runs here: `None` where that is not known.
+pub async fn runs(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
+    let node = &control.node;
+    let state = node.state();
+    if let Some(replica) = state.replicas.get(&vm).filter(|replica| replica.primary == *from) {
+        return replica_runs(control, &state, replica).await;
+    }
+    let Some(primary) = state.primaries.get(&vm).filter(|primary| primary.to == *from) else {
+        return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
+    };
+    if state.departures.get(&vm).is_some_and(|departure| departure.state.released().is_some()) {
+        return ControlAnswer::Runs(Some(false));
+    }
+    let listed = match primary.sender {
+        None => return ControlAnswer::Runs(None),
+        Some(sender) if sender == node.me => node.vms.local(),
+        Some(sender) => match vm_list::of_member(node, sender, ASK_DEADLINE).await {
+            Some(listed) => listed,
+            None => return ControlAnswer::Runs(None),
+        },
+    };
+    ControlAnswer::Runs(listed.iter().find(|local| local.vm.id == vm && !local.replica).map(|local| local.running))
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Epoch, Root, UnixMillis};
+    use landfall_proto::message::control::{Consistency, Point};
+
+    use super::*;
+
+    fn listed(sequence: u64, content: u8, state: PointState) -> Point {
+        Point {
+            sequence,
+            taken_at: UnixMillis(1),
+            consistency: Consistency::Off,
+            bytes: 0,
+            root: Root([content; 32]),
+            copies: Vec::new(),
+            state,
+            stays: true,
+            verified_at: None,
+        }
+    }
+
+    #[test]
+    fn a_release_is_taken_at_the_newest_point_of_its_content() {
+        let released = PointName { sequence: 5, root: Root([5; 32]) };
+        let taken = |points: Vec<Point>| {
+            let (epoch, received) = (Epoch::from_number(1), Default::default());
+            let holder = HolderFigures { epoch, points, received, fault: None, damage: None, branches: vec![] };
+            present(&holder, released).map(|point| point.sequence).map_err(|refusal| refusal.code.to_string())
+        };
+        assert_eq!(taken(vec![listed(5, 5, PointState::Listed)]), Ok(5));
+        assert_eq!(taken(vec![listed(5, 5, PointState::Listed), listed(6, 5, PointState::Listed)]), Ok(6));
+        assert_eq!(taken(vec![listed(5, 5, PointState::Listed), listed(6, 6, PointState::Unreachable)]), Ok(5));
+        for points in [vec![], vec![listed(4, 5, PointState::Listed)], vec![listed(6, 6, PointState::Listed)]] {
+            assert_eq!(taken(points), Err("other_content".to_owned()));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Which VMs there are, replicated or not, and what the nodes know of each: asked for when somebody wants to know.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::Refusal;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::CallError;
+use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::message::control::{
+    ControlAnswer, ControlRequest, Figures, HolderFigures, LocalVm, Point, PointState,
+};
+use landfall_proto::model::{Member, Replica};
+use landfall_store::State;
+
+use crate::gossip::programs;
+use crate::node::Node;
+use crate::node::targets::control_target;
+use crate::node::vm_list;
+use crate::vms::parts::Parts;
+use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
+
+/// How long a node may take to tell what it knows of a VM.
+const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// All VMs: replicated ones, and those that only run here.
+pub(crate) struct Census {
+    /// By VM: the node that has it, and the VM.
+    pub(crate) local: BTreeMap<VmId, (NodeName, LocalVm)>,
+}
+
+/// The VMs of one node; `None` where it does not answer, or its VM service says nothing. Nobody waits for a node that is
+/// seen to be gone: whoever types a VM's name has reason to hurry then.
+pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>> {
+    if member.id == node.me {
+        return node.vms.vms().map(|_| node.vms.local());
+    }
+    if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
+        return None;
+    }
+    vm_list::of_member(node, member.id, FIGURES_DEADLINE).await
+}
+
+/// What `member` answers to what agents of the first release do not know, or why it says nothing. Nobody waits for a node
+/// that is seen to be gone.
+pub(crate) async fn ask(
+    node: &Node,
+    member: &Member,
+    request: &ControlRequest,
+    deadline: Duration,
+) -> Result<ControlAnswer, String> {
+    let silent = || "does not answer".to_owned();
+    if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
+        return Err(silent());
+    }
+    let target = control_target(&node.state(), member.id).ok_or_else(silent)?;
+    match node.calls.call(&target, Alpn::Control, request, deadline).await {
+        Ok(ControlAnswer::Refused(refusal)) => Err(refusal.message),
+        Ok(answer) => Ok(answer),
+        Err(CallError::TooOld { speaks, .. }) => {
+            let programs = programs(&node.state(), &node.view.borrow());
+            let version = programs.into_iter().find(|program| program.node == member.node);
+            let version = version.map_or_else(|| "an older version".to_owned(), |program| program.version);
+            Err(format!("still runs {version} (level {speaks}), which cannot say"))
+        }
+        Err(_) => Err(silent()),
+    }
+}
+
+/// Asks every live node which VMs it has.
+pub(crate) async fn census(node: &Node) -> Census {
+    let state = node.state();
+    let asked = state
+        .members
+        .values()
+        .filter(|member| !member.witness)
+        .map(|member| async { (member.node.clone(), of_node(node, member).await.unwrap_or_default()) });
+    let mut local = BTreeMap::new();
+    for (name, vms) in join_all(asked).await {
+        for vm in vms.into_iter().filter(|vm| !vm.replica) {
+            local.insert(vm.vm.id, (name.clone(), vm));
+        }
+    }
+    Census { local }
+}
+
+/// Finds the VM that a request names. A name is asked for at every node: a VM that was made anew under its old name is
+/// another one than the VM that is replicated, and which of the two is meant is not ours to guess.
+pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let state = node.state();
+    let committed = committed_names(&state);
+    if let Ok(id) = vm.to_string().parse::<VmId>()
+        && committed.contains_key(&id)
+    {
+        return Ok(id);
+    }
+    let census = census(node).await;
+    let local = census.local.iter().map(|(id, (_, vm))| (*id, vm.vm.name.as_str()));
+    let all = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
+    vm.resolve(all.clone()).map_err(|refusal| {
+        if refusal.code != AMBIGUOUS_NAME {
+            return refusal;
+        }
+        let same: BTreeSet<VmId> = all.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
+        let told: Vec<String> = same.iter().take(TOLD_APART_MAX).map(|id| told_apart(&state, &census, *id)).collect();
+        refusal.remedy(format!("give the VM's UUID instead of its name: {}", told.join("; ")))
+    })
+}
+
+/// How many VMs of one name a refusal tells apart; `vm list` shows all of them.
+const TOLD_APART_MAX: usize = 8;
+
+/// What distinguishes a VM from others of the same name.
+fn told_apart(state: &State, census: &Census, id: VmId) -> String {
+    let at = census.local.get(&id).map(|(node, _)| node);
+    let what = match (state.replicas.get(&id), state.primaries.get(&id), at) {
+        (Some(replica), _, _) => format!("the replica of {}'s VM", replica.primary),
+        (None, Some(primary), Some(node)) => format!("on {node}, replicates to {}", primary.to),
+        (None, Some(primary), None) => format!("replicates to {}, but no node of this cluster has it", primary.to),
+        (None, None, Some(node)) => format!("on {node}, is not replicated"),
+        (None, None, None) => "is not here any more".to_owned(),
+    };
+    format!("{id} {what}")
+}
+
+pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
+    let replicas = state.replicas.iter().map(|(id, replica)| (*id, replica.vm.name.to_string()));
+    let primaries = state.primaries.iter().map(|(id, primary)| (*id, primary.vm.name.to_string()));
+    replicas.chain(primaries).collect()
+}
+
+/// What `member` knows of `vm`; `None` where it does not answer.
+pub(crate) async fn figures(control: &Parts, state: &State, member: MemberId, vm: VmId) -> Option<Figures> {
+    let node = &control.node;
+    if member == node.me {
+        return Some(control.figures(vm).await);
+    }
+    let target = control_target(state, member)?;
+    match node.calls.call(&target, Alpn::Control, &ControlRequest::Figures(vm), FIGURES_DEADLINE).await {
+        Ok(ControlAnswer::Figures(figures)) => Some(*figures),
+        _ => None,
+    }
+}
+
+/// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
+/// and answer.
+pub(crate) async fn copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = figures_of_copies(control, state, replica).await.into_iter();
+    all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
+}
+
+/// All that those nodes say of it.
+pub(crate) async fn figures_of_copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, Figures)> {
+    let view = control.node.view.borrow().clone();
+    let up = |member: MemberId| member == control.node.me || view.get(&member).is_some_and(|seen| seen.live);
+    let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
+    let asked =
+        others.map(|member| async move { Some((member, figures(control, state, member, replica.vm.id).await?)) });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+pub(crate) fn name(state: &State, member: MemberId) -> NodeName {
+    let found = state.members.get(&member).map(|member| member.node.clone());
+    found.unwrap_or_else(|| removed_member(member))
+}
+
+/// A member that is no longer listed is called by its number.
+fn removed_member(member: MemberId) -> NodeName {
+    match format!("member-{}", member.number()).parse() {
+        Ok(name) => name,
+        Err(_) => unreachable!("a number and a fixed word are a label"),
+    }
+}
+
+/// The newest point that is on a node that answers, damaged or not.
+pub(crate) fn newest(points: &[Point]) -> Option<&Point> {
+    points.iter().rev().find(|point| point.state != PointState::Unreachable)
+}

@@ -1,0 +1,98 @@
+//! What the VM services of this cluster note, for `vm show` and `doctor`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::model::Primary;
+use landfall_store::State;
+use landfall_vm::instant::Note;
+use landfall_vm::service::BOOT_FILES;
+
+use super::census::{ask, committed_names};
+use crate::failover::there::{There, ask_there};
+use crate::node::Node;
+
+/// How long a node may take.
+const DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// About how many VMs the other sites are asked at a time.
+const ASKED_AT_A_TIME: usize = 16;
+
+pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
+    let state = node.state();
+    let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
+        let notes = if member.id == node.me {
+            tokio::time::timeout(DEADLINE, node.vms.notes(vm)).await.unwrap_or_default()
+        } else if let Ok(ControlAnswer::Notes(_, notes)) =
+            ask(node, member, &ControlRequest::Notes(Form, vm), DEADLINE).await
+        {
+            notes
+        } else {
+            Vec::new()
+        };
+        notes.into_iter().map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
+    });
+    join_all(asked).await.concat()
+}
+
+/// The notes on one VM, a sentence each.
+pub(crate) async fn of(node: &Node, vm: VmId) -> Vec<String> {
+    let notes = collect(node, Some(vm)).await.into_iter();
+    notes.map(|(at, note)| format!("on {at}: {}; {}", note.message, note.remedy)).collect()
+}
+
+/// The notes on which somebody should act, and what the other sites lack to start this one's VMs.
+pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
+    let state = node.state();
+    let names = committed_names(&state);
+    // Files that travel are a matter only if the other site cannot use them.
+    let is_older = |vm| {
+        let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
+        peer.is_some_and(|peer| peer.list.level.0 < Level(4))
+    };
+    let counts = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_older(note.vm);
+    let finding = |(at, Note { vm, code, message, remedy }): (NodeName, Note)| {
+        let (about, message) = match vm {
+            Note::HOST => (at.to_string(), message),
+            _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {at}: {message}")),
+        };
+        Finding { level: Severity::Warning, code, about, message, remedy }
+    };
+    let (notes, elsewhere) = tokio::join!(collect(node, None), obstacles_elsewhere(node, &state));
+    notes.into_iter().filter(counts).map(finding).chain(elsewhere).collect()
+}
+
+/// What would refuse the planned failover of each VM that is sent from here.
+async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
+    let at_rest = |primary: &&Primary| {
+        let vm = &primary.vm.id;
+        primary.stopped.is_none() && !state.departures.contains(vm) && !state.rivals.contains(vm)
+    };
+    let asked = state.primaries.values().filter(at_rest).map(|primary| async move {
+        let Ok(There::Kept(refusal)) = tokio::time::timeout(DEADLINE, ask_there(node, state, primary)).await else {
+            return None;
+        };
+        Some(Finding {
+            level: Severity::Warning,
+            code: "replica_not_startable".to_owned(),
+            about: primary.vm.name.to_string(),
+            message: refusal.message,
+            remedy: format!(
+                "at {}: {}",
+                primary.to,
+                refusal.remedy.as_deref().unwrap_or("`landfall doctor` says more")
+            ),
+        })
+    });
+    stream::iter(asked.collect::<Vec<_>>())
+        .buffered(ASKED_AT_A_TIME)
+        .filter_map(std::future::ready)
+        .take_until(tokio::time::sleep(2 * DEADLINE))
+        .collect()
+        .await
+}

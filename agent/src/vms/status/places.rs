@@ -1,0 +1,104 @@
+//! Where the files of a VM are on the nodes of this cluster: its images, its replica, and images that it left behind.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest, LocalImage, VmFiles};
+use landfall_proto::model::Member;
+
+use super::census::ask;
+use crate::vms::parts::Parts;
+use landfall_api::shapes::places::{NodePath, SilentNode};
+use landfall_api::shapes::vm::VmDetail;
+
+/// How long a node may take to say which files of a VM it has.
+const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// What one node said, or why it said nothing.
+type Told = (NodeName, Result<VmFiles, String>);
+
+async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
+    if member.id == control.node.me {
+        return Ok(control.replicas.files_of(vm).await);
+    }
+    match ask(&control.node, member, &ControlRequest::Files(Form, vm), FILES_DEADLINE).await? {
+        ControlAnswer::Files(_, files) => Ok(*files),
+        _ => Err("sent an answer that does not match the request".to_owned()),
+    }
+}
+
+/// The images that `vm` uses at `node`; none where that cannot say.
+pub(crate) async fn images(control: &Parts, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
+    let state = control.node.state();
+    let Some(member) = state.member_named(node) else { return Vec::new() };
+    files_at(control, member, vm).await.map(|files| files.images).unwrap_or_default()
+}
+
+/// Adds to what is shown of a VM where its files are.
+pub(crate) async fn add(control: &Parts, shown: &mut VmDetail) {
+    let (state, vm) = (control.node.state(), shown.status.uuid);
+    let hosts = state.members.values().filter(|member| !member.witness);
+    let asked = hosts.map(|member| async { (member.node.clone(), files_at(control, member, vm).await) });
+    take_in(join_all(asked).await, &control.node.name, shown);
+}
+
+/// Takes in what the nodes have said. Of images on several nodes those count that are where the VM is.
+fn take_in(told: Vec<Told>, me: &NodeName, shown: &mut VmDetail) {
+    let at = [&shown.status.primary_host, &shown.status.replica_host].into_iter().flatten();
+    let at: Vec<String> = at.cloned().collect();
+    for (node, files) in told {
+        let files = match files {
+            Ok(files) => files,
+            Err(reason) => {
+                shown.silent_nodes.push(SilentNode { node, reason });
+                continue;
+            }
+        };
+        for LocalImage { target, path, .. } in files.images {
+            let disk = shown.disks.iter_mut().find(|disk| disk.target == target);
+            if let Some(disk) = disk.filter(|disk| disk.path.is_none() || at.iter().any(|at| at == node.as_str())) {
+                (disk.path, disk.node) = (Some(path.into()), Some(node.clone()));
+            }
+        }
+        if node == *me {
+            shown.replica_folder = files.replica.as_ref().map(Into::into);
+            shown.stale_disks = files.stale.iter().map(Into::into).collect();
+        }
+        let place = |path: String| NodePath { node: node.clone(), path: path.into() };
+        shown.replica_folders.extend(files.replica.map(place));
+        shown.stale_images.extend(files.stale.into_iter().map(place));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_api::shapes::samples;
+
+    use super::*;
+
+    #[test]
+    fn what_every_node_has_is_shown_with_its_name_and_who_says_nothing_is_named() {
+        let mut shown = samples::vm_detail();
+        (shown.status.primary_host, shown.status.replica_host) = (Some("p2".to_owned()), None);
+        (shown.disks[0].path, shown.disks[0].node) = (None, None);
+        (shown.replica_folders, shown.stale_images, shown.silent_nodes) = Default::default();
+        let image = |path: &str| {
+            let (target, format) = (shown.disks[0].target.clone(), "raw".parse().unwrap());
+            LocalImage { target, path: path.to_owned(), format, allocated: None }
+        };
+        let there = VmFiles { images: vec![image("/p2/disk")], replica: None, stale: Vec::new() };
+        let left = VmFiles { images: vec![image("/p1/disk")], replica: Some("/r".into()), stale: vec!["/old".into()] };
+        let [p1, p2, p3]: [NodeName; 3] = ["p1", "p2", "p3"].map(|node| node.parse().unwrap());
+        let told = vec![(p1.clone(), Ok(left)), (p2.clone(), Ok(there)), (p3.clone(), Err("is old".to_owned()))];
+        take_in(told.clone(), &p2, &mut shown);
+        assert_eq!((shown.disks[0].path.clone(), shown.disks[0].node.clone()), (Some("/p2/disk".into()), Some(p2)));
+        assert_eq!(shown.replica_folders, [NodePath { node: p1.clone(), path: "/r".into() }]);
+        assert_eq!(shown.stale_images, [NodePath { node: p1.clone(), path: "/old".into() }]);
+        assert_eq!(shown.silent_nodes, [SilentNode { node: p3, reason: "is old".to_owned() }]);
+        assert!(shown.replica_folder.is_none() && shown.stale_disks.is_empty(), "those of the node that answers");
+        take_in(told, &p1, &mut shown);
+        assert_eq!((shown.replica_folder, shown.stale_disks), (Some("/r".into()), vec!["/old".into()]));
+    }
+}
