@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 use crate::cap_address;
 use crate::cluster::membership::enrolment;
-use crate::cluster::membership::enrolment::{Enrolment, Papers, STORE_FOLDER};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, STORE_FOLDER};
 use crate::cluster::membership::join;
 use crate::cluster::owner;
 use crate::member::{MemberSetup, Membership};
@@ -56,7 +56,7 @@ pub struct Agent {
 struct Inner {
     config: Arc<NodeConfig>,
     seams: Seams,
-    papers: Papers,
+    identity_files: IdentityFiles,
     key: ArcSwap<NodeKey>,
     trust: Trust,
     control: Endpoint,
@@ -74,9 +74,9 @@ impl Agent {
     /// `service` is the node's VM service; a witness has none.
     pub async fn start(config: NodeConfig, seams: Seams, service: Option<Arc<dyn VmService>>) -> Result<Self, Refusal> {
         let files: Arc<dyn Files> = seams.storage.files(&config.data_dir)?;
-        let papers = Papers::new(Arc::clone(&files));
-        let key = Arc::new(papers.key(seams.outside.random.as_ref())?);
-        let enrolment = papers.enrolment(&config.node)?;
+        let identity_files = IdentityFiles::new(Arc::clone(&files));
+        let key = Arc::new(identity_files.key(seams.outside.random.as_ref())?);
+        let enrolment = identity_files.enrolment(&config.node)?;
         // Even a member does not listen before it knows again whom it believes.
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
         let outside = &seams.outside;
@@ -89,7 +89,7 @@ impl Agent {
             vms: VmSide::new(service, Arc::clone(&clock)),
             events: Events::new(clock),
             seams,
-            papers,
+            identity_files,
             key: ArcSwap::new(key),
             trust,
             control,
@@ -226,7 +226,7 @@ impl Agent {
             MemberList { cap, position: id.0, members: vec![founder], cap_addresses, level: Default::default() };
         let line = CaLine::of(found.ca.clone());
         let enrolment = Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line };
-        inner.papers.enrol(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
+        inner.identity_files.enrol(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
         self.take_up(enrolment, true).await?;
         // Only then does the cluster answer what it is asked next.
         let mut tenure = self.member()?.control.node.owner.watch();
@@ -257,19 +257,19 @@ impl Agent {
             return Err(mismatched("the member"));
         };
         if let Some(membership) = lapsed {
-            return membership.come_back(&inner.papers, *welcome);
+            return membership.come_back(&inner.identity_files, *welcome);
         }
         let fqdn = join::fqdn_of(&welcome.found.cap, config.fqdn.as_ref(), &config.node);
         let ca_keys = welcome.ca_keys.clone();
         let enrolment = Enrolment::of(config.node.clone(), fqdn, *welcome);
-        inner.papers.enrol(&enrolment, &ca_keys)?;
+        inner.identity_files.enrol(&enrolment, &ca_keys)?;
         self.take_up(enrolment, true).await
     }
 
     fn clear(&self) -> Result<(), Refusal> {
         let inner = &self.inner;
         let aside = format!("left-unfinished-{}", inner.seams.outside.clock.wall().0);
-        Papers::clear(&*inner.seams.storage, &inner.config.data_dir, &aside)
+        IdentityFiles::clear(&*inner.seams.storage, &inner.config.data_dir, &aside)
     }
 
     /// The address, provided that this node could have it: whoever founds a cluster is told at once what is wrong.
@@ -303,11 +303,11 @@ impl Agent {
     /// Starts to act as the member that `enrolment` makes this node; `new` where it has just become that.
     async fn take_up(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
         let (inner, folder) = (&self.inner, self.inner.config.data_dir.join(STORE_FOLDER));
-        if !new && inner.papers.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
+        if !new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
             return Err(enrolment::store_missing(&folder, &enrolment));
         }
         let kv = inner.seams.storage.store(&folder, &inner.config.node)?;
-        if !new && inner.papers.members()?.is_some() && is_empty(&*kv)? {
+        if !new && inner.identity_files.members()?.is_some() && is_empty(&*kv)? {
             return Err(emptied(&folder, &enrolment));
         }
         self.take_up_on(kv, enrolment, new).await
@@ -321,7 +321,7 @@ impl Agent {
             identity,
             config: Arc::clone(&inner.config),
             outside: inner.seams.outside.clone(),
-            papers: inner.papers.clone(),
+            identity_files: inner.identity_files.clone(),
             calls: inner.calls.clone(),
             trust: inner.trust.clone(),
             vms: inner.vms.clone(),
@@ -368,13 +368,13 @@ impl Agent {
             links.iter().for_each(|link| link.close(Close::Done, "this node's cluster is being recovered"));
         }
         let begun = consensus::recover(Arc::clone(&kv), &survivor).await;
-        // A certificate that was renewed since is in the papers. What cannot be read or written there keeps nobody from
+        // A certificate that was renewed since is in the identity files. What cannot be read or written there keeps nobody from
         // going on: a node that has done with its old life and has no new one would found a second cluster.
-        let mut enrolment = inner.papers.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
+        let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
         if let Ok(state) = &begun {
             enrolment.line = state.ca.line.clone();
-            let listed = state.member_list().map_or(Ok(()), |list| inner.papers.remember(&list));
-            if let Err(refusal) = listed.and_then(|()| inner.papers.enrol(&enrolment, &[])) {
+            let listed = state.member_list().map_or(Ok(()), |list| inner.identity_files.remember(&list));
+            if let Err(refusal) = listed.and_then(|()| inner.identity_files.enrol(&enrolment, &[])) {
                 tracing::error!(%refusal, "the new incarnation is not in the node's files yet");
             }
         }
@@ -394,8 +394,8 @@ impl Agent {
         }
         inner.trust.set(TrustView::default());
         let aside = format!("left-{cluster}-{}", inner.seams.outside.clock.wall().0);
-        let set_aside = Papers::set_aside(&*inner.seams.storage, &inner.config.data_dir, &aside)?;
-        let key = Arc::new(inner.papers.key(inner.seams.outside.random.as_ref())?);
+        let set_aside = IdentityFiles::set_aside(&*inner.seams.storage, &inner.config.data_dir, &aside)?;
+        let key = Arc::new(inner.identity_files.key(inner.seams.outside.random.as_ref())?);
         inner.key.store(Arc::clone(&key));
         for alpn in [Alpn::Control, Alpn::Data] {
             let endpoint = inner.calls.endpoint(alpn);

@@ -114,8 +114,8 @@ async fn keep_vm_service(agent: Agent, spawn: Spawn) {
             Ok(Spawned::Answers) => failing = false,
             Ok(Spawned::Started(pid)) => {
                 failing = false;
-                let told = format!("the node's VM service was started (process {pid})");
-                agent.events().record(Happening::info("vm_service_started", told).node(&agent.config().node));
+                let message = format!("the node's VM service was started (process {pid})");
+                agent.events().record(Happening::info("vm_service_started", message).node(&agent.config().node));
             }
             Err(refusal) if failing => tracing::debug!(%refusal, "the VM service still does not start"),
             Err(refusal) => {

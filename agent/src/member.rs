@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cap_address::host::Hosts;
 use crate::cap_address::{self, CapAddressKeeper};
-use crate::cluster::membership::enrolment::{Enrolment, Papers};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::{
     believing, gossiping, group, readdressing, renewal, returning, rollback, rotation, twins,
@@ -72,7 +72,7 @@ pub struct MemberSetup {
     /// Who it is to others.
     pub identity: Identity,
     /// The files of its identity.
-    pub papers: Papers,
+    pub identity_files: IdentityFiles,
     /// Its endpoints.
     pub calls: Calls,
     /// Whom certificates are believed.
@@ -100,11 +100,21 @@ impl MemberSetup {
 }
 
 /// Everything that the node's connections are handed to.
-fn services_of(control: Parts, gossip: &GossipInbox, receiver: &Receiver, papers: &Papers) -> Arc<Services> {
-    Arc::new(Services { control, gossip: gossip.clone(), receiver: receiver.clone(), papers: papers.clone() })
+fn services_of(
+    control: Parts,
+    gossip: &GossipInbox,
+    receiver: &Receiver,
+    identity_files: &IdentityFiles,
+) -> Arc<Services> {
+    Arc::new(Services {
+        control,
+        gossip: gossip.clone(),
+        receiver: receiver.clone(),
+        identity_files: identity_files.clone(),
+    })
 }
 
-fn control_of(node: &Node, papers: &Papers) -> Parts {
+fn control_of(node: &Node, identity_files: &IdentityFiles) -> Parts {
     let (replicas, senders) = (Replicas::new(node.clone()), Senders::new(node.clone()));
     let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
     let placements = Placements::default();
@@ -114,7 +124,7 @@ fn control_of(node: &Node, papers: &Papers) -> Parts {
         senders,
         failover,
         placements,
-        papers: papers.clone(),
+        identity_files: identity_files.clone(),
         watch: Default::default(),
     }
 }
@@ -147,9 +157,9 @@ impl Membership {
     pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
         // Before consensus begins: a left-over address is gone before this node votes again.
         let cap_address = setup.cap_address(&enrolment.found).await?;
-        let MemberSetup { config, outside, identity, papers, calls, trust, vms, events, kv, new, .. } = setup;
+        let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
-        let remembered = believing::at_first(&trust, &papers, &enrolment, &kv).await?;
+        let remembered = believing::at_first(&trust, &identity_files, &enrolment, &kv).await?;
         // From here on this node listens: an earlier caller would be refused as unknown.
         for alpn in [Alpn::Control, Alpn::Data] {
             calls.endpoint(alpn).set_identity(identity.clone())?;
@@ -191,16 +201,16 @@ impl Membership {
             since: Instant::now(),
         };
         renewal::know_the_time(&node);
-        let control = control_of(&node, &papers);
+        let control = control_of(&node, &identity_files);
         let Parts { replicas, senders, failover, .. } = control.clone();
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
         let receiver = Receiver::new(node.clone(), replicas.clone(), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
-        let services = services_of(control, &gossip, &receiver, &papers);
-        membership.run(renewal::run(node.clone(), papers.clone()));
-        membership.run(believing::follow_lists(node.clone(), wire, papers));
+        let services = services_of(control, &gossip, &receiver, &identity_files);
+        membership.run(renewal::run(node.clone(), identity_files.clone()));
+        membership.run(believing::follow_lists(node.clone(), wire, identity_files));
         membership.run(found(node.clone(), membership.enrolment.found.clone(), remembered.clone()));
         membership.run(rollback::ask_after_start(node.clone(), remembered));
         membership.run(watch_disk(node.clone(), health, membership.broken.clone()));
@@ -290,8 +300,8 @@ impl Membership {
     }
 
     /// Goes on with the certificate that `welcome` brings; refused where that is another member's.
-    pub fn come_back(&self, papers: &Papers, welcome: Welcome) -> Result<(), Refusal> {
-        returning::take_in(&self.control.node, papers, welcome)
+    pub fn come_back(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
+        returning::take_in(&self.control.node, identity_files, welcome)
     }
 
     /// The consensus store.
@@ -346,12 +356,12 @@ async fn found(node: Node, found: Found, remembered: MemberList) {
 async fn watch_disk(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
     let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
     let Ok(failed) = failed.map(|health| format!("{:?}", *health)) else { return };
-    let told = format!("this node's store failed, so the node no longer votes ({failed})");
-    node.events.record(Happening::critical("store_failed", told.clone()).node(&node.name));
+    let message = format!("this node's store failed, so the node no longer votes ({failed})");
+    node.events.record(Happening::critical("store_failed", message.clone()).node(&node.name));
     node.consensus.set_heartbeats(false);
     node.consensus.shutdown().await;
     broken.send_replace(Some(
-        Refusal::new(Class::Failed, "store_failed", told)
+        Refusal::new(Class::Failed, "store_failed", message)
             .field("data_dir")
             .remedy("free some space on that file system, or repair it, then restart the agent"),
     ));

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use landfall_agent::cluster::membership::enrolment::{Enrolment, Papers};
+use landfall_agent::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use landfall_kit::process::Node;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
@@ -76,8 +76,8 @@ fn endpoints(identity: &Identity, view: TrustView, control: SocketAddr) -> (toki
     (runtime, calls)
 }
 
-pub fn cluster_of(node: &Node) -> (Papers, Enrolment, ClusterTrust) {
-    let papers = Papers::new(Arc::new(DiskFiles::open(&node.data_dir()).unwrap()));
+pub fn cluster_of(node: &Node) -> (IdentityFiles, Enrolment, ClusterTrust) {
+    let papers = IdentityFiles::new(Arc::new(DiskFiles::open(&node.data_dir()).unwrap()));
     let enrolment = papers.enrolment(&node.name().parse().unwrap()).unwrap().expect("the node is a member");
     let list = papers.members().unwrap().unwrap_or_else(|| enrolment.members.clone());
     let trust = ClusterTrust { cap: enrolment.found.cap.clone(), cas: enrolment.line.trusted(), list };

@@ -223,8 +223,8 @@ impl Keeper {
         let now = self.clock.now();
         let announcements = Announcements::new(now);
         self.having = Some(Having { announcements, probed: None, rival: Rival::default() });
-        let told = format!("{} has the CAP's address {}, on {}", self.node, self.text(), self.interface);
-        self.tell(Happening::info("cap_address_taken", told));
+        let message = format!("{} has the CAP's address {}, on {}", self.node, self.text(), self.interface);
+        self.tell(Happening::info("cap_address_taken", message));
         self.stand(|standing| (standing.held, standing.fault) = (true, None));
     }
 
@@ -234,11 +234,11 @@ impl Keeper {
         let had = self.having.is_some();
         drop(self.clear());
         if self.standing.borrow().fault.as_ref() != Some(&fault) {
-            let told = match had {
+            let message = match had {
                 true => format!("{} has lost the CAP's address {}: {fault}", self.node, self.text()),
                 false => format!("{} cannot hold the CAP's address {}: {fault}", self.node, self.text()),
             };
-            self.tell(Happening::critical("cap_address_lost", told));
+            self.tell(Happening::critical("cap_address_lost", message));
         }
         self.stand(|standing| *standing = AddressState { fault: Some(fault), ..AddressState::default() });
     }
@@ -246,8 +246,8 @@ impl Keeper {
     /// Gives the address up because this node is the owner no more. An error says why the kernel may still have it.
     pub fn release(&mut self) -> Result<(), String> {
         if self.having.is_some() {
-            let told = format!("{} has removed the CAP's address {}", self.node, self.text());
-            self.tell(Happening::info("cap_address_dropped", told));
+            let message = format!("{} has removed the CAP's address {}", self.node, self.text());
+            self.tell(Happening::info("cap_address_dropped", message));
         }
         let cleared = self.clear();
         self.stand(|standing| *standing = AddressState { fault: standing.fault.take(), ..AddressState::default() });
@@ -283,12 +283,12 @@ impl Keeper {
         }
         match &fault {
             Some(fault) => {
-                let told = format!("{} could not hold the CAP's address {}: {fault}", self.node, self.text());
-                self.tell(Happening::warning("cap_address_unfit", told));
+                let message = format!("{} could not hold the CAP's address {}: {fault}", self.node, self.text());
+                self.tell(Happening::warning("cap_address_unfit", message));
             }
             None => {
-                let told = format!("{} can hold the CAP's address {} again", self.node, self.text());
-                self.tell(Happening::info("cap_address_fit", told));
+                let message = format!("{} can hold the CAP's address {} again", self.node, self.text());
+                self.tell(Happening::info("cap_address_fit", message));
             }
         }
         self.stand(|standing| standing.fault = fault);
@@ -326,13 +326,13 @@ impl Keeper {
             self.unannounced(&error);
         }
         for who in alarms {
-            let told =
+            let message =
                 format!("{who} also has the CAP's address {}: clients may reach it instead of the owner", self.text());
-            self.tell(Happening::critical("cap_address_foreign", told).with("link_address", &who));
+            self.tell(Happening::critical("cap_address_foreign", message).with("link_address", &who));
         }
         if let Some(who) = gone {
-            let told = format!("{who} no longer has the CAP's address {}", self.text());
-            self.tell(Happening::info("cap_address_foreign_gone", told).with("link_address", &who));
+            let message = format!("{who} no longer has the CAP's address {}", self.text());
+            self.tell(Happening::info("cap_address_foreign_gone", message).with("link_address", &who));
         }
         self.stand(|standing| standing.rival = rival);
     }
@@ -343,8 +343,8 @@ impl Keeper {
         if self.standing.borrow().unannounced.as_ref() == Some(&why) {
             return;
         }
-        let told = format!("the CAP's address {} cannot be announced correctly: {why}", self.text());
-        self.tell(Happening::warning("cap_address_unannounced", told));
+        let message = format!("the CAP's address {} cannot be announced correctly: {why}", self.text());
+        self.tell(Happening::warning("cap_address_unannounced", message));
         self.stand(|standing| standing.unannounced = Some(why));
     }
 

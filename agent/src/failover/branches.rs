@@ -41,8 +41,8 @@ impl Replicas {
                 blocking(move || folders.iter().try_fold(false, |done, at| Ok(done || remove_from(at, id)?))).await?;
         }
         if done {
-            let told = format!("branch {id} of VM {vm} was removed, with everything that was written in it");
-            self.node.events.record(Happening::warning("branch_removed", told).vm(vm).node(&self.node.name));
+            let message = format!("branch {id} of VM {vm} was removed, with everything that was written in it");
+            self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
         }
         Ok(done)
     }

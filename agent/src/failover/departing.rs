@@ -96,7 +96,7 @@ impl Failover {
             loop {
                 self.senders.hurry(vm);
                 if let Some(point) =
-                    last_content(before, self.senders.workshop(vm).off_since(stopped.run), acknowledged().as_ref())
+                    last_content(before, self.senders.sender_folder(vm).off_since(stopped.run), acknowledged().as_ref())
                 {
                     return Some(point);
                 }
@@ -118,9 +118,9 @@ impl Failover {
             return Err(Refusal::new(Class::Failed, "disks_changed", message).field("vm"));
         }
         self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
-        let told =
+        let message =
             format!("the right to run {} is released to {} at point {}", primary.vm.name, primary.to, point.sequence);
-        self.node.events.record(Happening::info("failover_released", told).vm(vm).node(&self.node.name));
+        self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
     }
 
@@ -170,12 +170,12 @@ impl Failover {
             }
         };
         let Some(step) = learned(id, departure.state, answer) else { return Ok(()) };
-        let told = match &step {
+        let message = match &step {
             FailoverStep::Departed { .. } => format!("{} has taken the right to run {}", primary.to, primary.vm.name),
             _ => format!("{} has declined {}: it runs here again", primary.to, primary.vm.name),
         };
         self.commit(vm, step).await?;
-        self.node.events.record(Happening::info("failover_handed", told).vm(vm).node(&self.node.name));
+        self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));
         Ok(())
     }
 }

@@ -28,7 +28,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
 
 impl Failover {
-    pub(super) fn reconcile_rivals(&self, state: &Arc<State>) {
+    pub(super) fn reconcile_divergences(&self, state: &Arc<State>) {
         for (vm, promotion) in state.promotions.iter() {
             let mine = promotion.holder == self.node.me && stands(promotion);
             if mine && lock(&self.telling).insert(*vm) {
@@ -70,8 +70,8 @@ impl Failover {
             let is_over =
                 |state: &Arc<State>| !state.promotions.get(&vm).is_some_and(|now| now.id == id && stands(now));
             tokio::select! {
-                told = peers::first_answer(&free.this.node, peer, &branch) => {
-                    if let Ok(ControlAnswer::Refused(refusal)) = told {
+                answer = peers::first_answer(&free.this.node, peer, &branch) => {
+                    if let Ok(ControlAnswer::Refused(refusal)) = answer {
                         tracing::debug!(%vm, %refusal, "the branch is none there");
                     }
                 }
@@ -102,8 +102,8 @@ impl Failover {
             self.stop_primary(vm).await?;
             self.stopped(vm).await?;
             self.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
-            let told = format!("VM {vm} is given up here: the branch at {} is kept", rival.from);
-            self.node.events.record(Happening::warning("failover_yielded", told).vm(vm).node(&self.node.name));
+            let message = format!("VM {vm} is given up here: the branch at {} is kept", rival.from);
+            self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));
             return Ok(());
         }
         let look = rival.keep != Some(Side::Here);
@@ -113,8 +113,8 @@ impl Failover {
         match peers::first_answer(&self.node, peer, &request).await? {
             ControlAnswer::HandOff(HandOff::Declined) => {
                 self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
-                let told = format!("the branch of VM {vm} at {} has ended: the VM continues here", rival.from);
-                self.node.events.record(Happening::info("failover_merged", told).vm(vm).node(&self.node.name));
+                let message = format!("the branch of VM {vm} at {} has ended: the VM continues here", rival.from);
+                self.node.events.record(Happening::info("failover_merged", message).vm(vm).node(&self.node.name));
             }
             ControlAnswer::HandOff(_) => sleep(TELL_INTERVAL).await,
             ControlAnswer::Refused(refusal) => return Err(refusal),

@@ -48,12 +48,12 @@ impl Failover {
             self.replicas.close(vm).await;
         }
         timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;
-        let told = format!(
+        let message = format!(
             "the failover of {} was cancelled while this node did not answer: the VM is off here, and what it wrote \
              is kept as a branch",
             replica.vm.name
         );
-        self.node.events.record(Happening::warning("failover_given_up", told).vm(vm).node(&self.node.name));
+        self.node.events.record(Happening::warning("failover_given_up", message).vm(vm).node(&self.node.name));
         Ok(())
     }
 }

@@ -40,8 +40,8 @@ impl Failover {
             drop(guard);
             let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
             self.node.proposer.commit(command).await?;
-            let told = format!("the copy of {} here does not list point {}", replica.vm.name, point.sequence);
-            self.node.events.record(Happening::warning("copy_lost", told).vm(vm).node(&self.node.name));
+            let message = format!("the copy of {} here does not list point {}", replica.vm.name, point.sequence);
+            self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));
             return Ok(());
         };
         let guard = blocking(move || guard.retain_only(sequence).map(|()| guard)).await?;

@@ -27,11 +27,11 @@ fn is_locked(state: &State, vm: VmId) -> bool {
 
 impl Failover {
     pub(super) fn reconcile_locks(&self, state: &State) {
-        let mut told = lock(&self.locks.0);
-        told.retain(|vm, _| state.primaries.contains(vm));
+        let mut applied = lock(&self.locks.0);
+        applied.retain(|vm, _| state.primaries.contains(vm));
         let due: Vec<VmId> =
-            state.primaries.keys().filter(|vm| told.get(vm) != Some(&is_locked(state, **vm))).copied().collect();
-        drop(told);
+            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&is_locked(state, **vm))).copied().collect();
+        drop(applied);
         for vm in due {
             self.work(vm, |this| async move { this.reconcile_lock(vm).await });
         }

@@ -136,7 +136,7 @@ impl Failover {
             self.reconcile_departures(&now);
             self.reconcile_reversals(&now);
             self.reconcile_returns(&now);
-            self.reconcile_rivals(&now);
+            self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
             lock(&self.node.runs).retain(|vm, _| {
                 let begun = now.tests.contains(vm) || now.promotions.contains(vm) || now.departures.contains(vm);

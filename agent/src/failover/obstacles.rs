@@ -102,10 +102,10 @@ impl Failover {
     }
 
     fn note(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {
-        let (vm, told) = (replica.vm.id, obstacle.as_ref().map(ToString::to_string));
+        let (vm, message) = (replica.vm.id, obstacle.as_ref().map(ToString::to_string));
         if self.replicas.obstacles.note(vm, obstacle) {
-            let told = format!("{} cannot run here: {}", replica.vm.name, told.unwrap_or_default());
-            self.node.events.record(Happening::critical(kind, told).vm(vm).node(&self.node.name));
+            let message = format!("{} cannot run here: {}", replica.vm.name, message.unwrap_or_default());
+            self.node.events.record(Happening::critical(kind, message).vm(vm).node(&self.node.name));
         }
     }
 }

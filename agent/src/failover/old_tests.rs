@@ -125,8 +125,8 @@ impl Failover {
                 let store = self.replicas.store(replica).await?;
                 let mut guard = store.lock_owned().await;
                 blocking(move || guard.end_run(id)).await?;
-                let told = format!("the test of {} has ended and left nothing behind", replica.vm.name);
-                let event = Happening::info("failover_test_ended", told).vm(replica.vm.id).node(&self.node.name);
+                let message = format!("the test of {} has ended and left nothing behind", replica.vm.name);
+                let event = Happening::info("failover_test_ended", message).vm(replica.vm.id).node(&self.node.name);
                 self.node.events.record(event);
             }
         }

@@ -76,11 +76,11 @@ impl Failover {
         self.replicas.record(vm, replica.epoch, &guard);
         drop(guard);
         self.commit(vm, FailoverStep::Returned { id: back.id }).await?;
-        let told = format!(
+        let message = format!(
             "the disks of {} are now a point of its replica here: only the differences are sent",
             replica.vm.name
         );
-        self.node.events.record(Happening::info("failover_returned", told).vm(vm).node(&self.node.name));
+        self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
         // Its sender waits for nothing but this. A lost notice is no harm: it tries again automatically.
         let state = self.node.state();
         if let Some(peer) = state.peers.get(&replica.primary) {

@@ -78,8 +78,8 @@ impl Failover {
         self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         let to = state.replicas.get(&vm).map(|replica| (replica.vm.name.clone(), replica.primary.clone()));
         if let Some((name, to)) = to {
-            let told = format!("{name} is now a primary of this cluster and replicates to {to}");
-            self.node.events.record(Happening::info("failover_reversed", told).vm(vm).node(&self.node.name));
+            let message = format!("{name} is now a primary of this cluster and replicates to {to}");
+            self.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&self.node.name));
         }
         Ok(())
     }

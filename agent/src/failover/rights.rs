@@ -68,8 +68,8 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight
     let command = Command::Failover { vm, step: Box::new(FailoverStep::Learn { right }) };
     node.proposer.commit(command).await?;
     let here = if node.state().may_run(vm) { "here" } else { "not here" };
-    let told = format!("the other cluster has answered: the right to run VM {vm} is {here}");
-    node.events.record(Happening::info("right_known", told).vm(vm).node(&node.name));
+    let message = format!("the other cluster has answered: the right to run VM {vm} is {here}");
+    node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));
     Ok(())
 }
 

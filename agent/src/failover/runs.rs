@@ -181,8 +181,8 @@ impl Failover {
             started.unwrap_or_else(|_| Err(silent("start a VM")))?;
             folder.record_start(boot.trim())?;
             let what = if run.test { "a test of" } else { "the failed-over" };
-            let told = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
-            let event = Happening::info("failover_started", told).vm(run.replica.vm.id).node(&self.node.name);
+            let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
+            let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
             self.node.events.record(event);
         }
         Ok(())
@@ -215,8 +215,8 @@ impl Failover {
         blocking(move || if keep { guard.retain_branch(id) } else { guard.end_run(id) }).await?;
         self.commit(vm, FailoverStep::Withdrawn { id }).await?;
         let what = if keep { "kept as a branch" } else { "discarded" };
-        let told = format!("the failover of {} is cancelled: what it wrote is {what}", run.replica.vm.name);
-        self.node.events.record(Happening::info("failover_cancelled", told).vm(vm).node(&self.node.name));
+        let message = format!("the failover of {} is cancelled: what it wrote is {what}", run.replica.vm.name);
+        self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
     }
 

@@ -29,6 +29,11 @@ pub fn own_words(node: &Node, state: &State) -> Facts {
         lost: node.down.borrow().keys().copied().collect(),
         twins: node.twins.borrow().iter().take(TWINS_TOLD).cloned().collect(),
         rolled_back: node.gate.loss(),
-        quarantined: node.quarantines.told(node.owner.acting().is_some()).into_iter().take(QUARANTINES_TOLD).collect(),
+        quarantined: node
+            .quarantines
+            .reported(node.owner.acting().is_some())
+            .into_iter()
+            .take(QUARANTINES_TOLD)
+            .collect(),
     }
 }

@@ -34,16 +34,16 @@ impl Exclusion {
         else {
             return;
         };
-        let told = format!("{other} no longer accepts {node} as a member ({reason}); {REMEDY}");
+        let message = format!("{other} no longer accepts {node} as a member ({reason}); {REMEDY}");
         let new = self.0.send_if_modified(|present| {
             let new = present.is_none();
             if new {
-                *present = Some(told.clone());
+                *present = Some(message.clone());
             }
             new
         });
         if new {
-            events.record(Happening::critical("excluded", told).node(node));
+            events.record(Happening::critical("excluded", message).node(node));
         }
     }
 }

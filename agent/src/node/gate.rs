@@ -31,7 +31,7 @@ impl Gate {
     }
 
     /// Whether the others are still to be asked.
-    pub fn asks(&self) -> bool {
+    pub fn awaits_log_check(&self) -> bool {
         *self.0.borrow() == Part::Asks
     }
 

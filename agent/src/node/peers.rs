@@ -78,11 +78,11 @@ async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     let (ca, rotating) = (ca_fingerprint(line.newest()), line.rotating);
     match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(line) }).await {
         Ok(_) => {
-            let told = match rotating {
+            let message = match rotating {
                 true => format!("{cap} switches to a new CA, which its old CA has signed: {ca}"),
                 false => format!("{cap} has retired its old CA: only {ca} is valid from now on"),
             };
-            node.events.record(Happening::info("peer_ca", told).with("cap", cap).with("ca", &ca));
+            node.events.record(Happening::info("peer_ca", message).with("cap", cap).with("ca", &ca));
         }
         Err(refusal) if has(&node.state()) => tracing::debug!(%cap, %refusal, "another node has committed it"),
         Err(refusal) => node.events.refuse("peer_ca_refused", cap.as_str(), &refusal.to_string()),
@@ -108,12 +108,12 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
         let (cap, position, before) = (list.cap.clone(), list.position, peer.list.position);
         node.proposer.commit(Command::Relist(list)).await?;
         if position.incarnation() > before.incarnation() {
-            let told = format!(
+            let message = format!(
                 "{cap} was recovered and is now in incarnation {}: its latest decisions may be lost, and its former \
                  members are refused",
                 position.incarnation()
             );
-            node.events.record(Happening::warning("peer_recovered", told).node(&node.name));
+            node.events.record(Happening::warning("peer_recovered", message).node(&node.name));
         }
     }
     Ok(())
@@ -121,22 +121,22 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
 
 /// Sends this cluster's list to every peer when it has changed, and hourly. Only the owner does.
 pub async fn keep_fresh(node: Node) {
-    let mut told: BTreeMap<Fqdn, (Position, Position, Time)> = BTreeMap::new();
+    let mut sent: BTreeMap<Fqdn, (Position, Position, Time)> = BTreeMap::new();
     let mut silence = Silence::default();
     let mut rhythm = node.rhythm(CHECK_INTERVAL);
     loop {
         rhythm.tick().await;
         if node.owner.acting().is_none() {
-            told.clear();
+            sent.clear();
             node.owning().await;
             continue;
         }
         let state = node.state();
         let (members, cas) = (state.members_changed, state.ca.line.changed);
-        told.retain(|cap, _| state.peers.contains(cap));
+        sent.retain(|cap, _| state.peers.contains(cap));
         for (cap, peer) in state.peers.iter() {
             let now = node.outside.clock.now();
-            let fresh = told
+            let fresh = sent
                 .get(cap)
                 .is_some_and(|(list, line, at)| (*list, *line) == (members, cas) && now.since(*at) < REFRESH_INTERVAL);
             let waited_for = state.waits_for_peer(cap);
@@ -148,7 +148,7 @@ pub async fn keep_fresh(node: Node) {
             match tell(&node, peer).await {
                 Ok(()) => {
                     silence.0.remove(cap);
-                    told.insert(cap.clone(), (members, cas, now));
+                    sent.insert(cap.clone(), (members, cas, now));
                 }
                 Err(refusal) => silence.report(&node, cap, &refusal),
             }
@@ -172,12 +172,12 @@ impl Silence {
             return;
         }
         *reported = true;
-        let told = format!(
+        let message = format!(
             "{cap} cannot be sent this cluster's member list: {}; check that an agent runs there and that UDP passes \
              between the clusters; if the nodes of both have new addresses, run `landfall peer connect {cap} ADDRESS`",
             refusal.message
         );
-        node.events.record(Happening::warning("peer_unreachable", told).with("cap", cap));
+        node.events.record(Happening::warning("peer_unreachable", message).with("cap", cap));
     }
 }
 

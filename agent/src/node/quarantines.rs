@@ -18,7 +18,7 @@ impl Quarantines {
     }
 
     /// What it announces, which has an effect only if this agent `owns` the CAP.
-    pub fn told(&self, owns: bool) -> Vec<Quarantined> {
+    pub fn reported(&self, owns: bool) -> Vec<Quarantined> {
         self.0.borrow().values().filter(|_| owns).copied().collect()
     }
 

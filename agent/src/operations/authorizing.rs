@@ -56,14 +56,14 @@ fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
 
 fn record(node: &Node, AuthorizationStatus { entry, trusted }: &AuthorizationStatus, outcome: &Outcome) {
     let trust = if *trusted { ", and its definitions are trusted" } else { "" };
-    let told = format!("{} may replicate into '{}'{trust}", entry.primary, entry.storage);
+    let message = format!("{} may replicate into '{}'{trust}", entry.primary, entry.storage);
     let event = match outcome {
         // It replaced one of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {
-            let told = format!("{told}; {} replications of another trust group stopped", vms.len());
-            Happening::warning("authorization_added", told)
+            let message = format!("{message}; {} replications of another trust group stopped", vms.len());
+            Happening::warning("authorization_added", message)
         }
-        _ => Happening::info("authorization_added", told),
+        _ => Happening::info("authorization_added", message),
     };
     node.events.record(event.with("primary", &entry.primary));
 }
@@ -99,8 +99,8 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
         .filter_map(|vm| before.replicas.get(&vm))
         .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })
         .collect();
-    let told = format!("{primary} may no longer replicate here; {} replications stopped", stopped.len());
-    node.events.record(Happening::warning("authorization_removed", told).with("primary", &primary));
+    let message = format!("{primary} may no longer replicate here; {} replications stopped", stopped.len());
+    node.events.record(Happening::warning("authorization_removed", message).with("primary", &primary));
     Ok(AuthorizationRemoved { primary, stopped })
 }
 

@@ -91,13 +91,13 @@ fn unanswered(node: &Node, state: &State) -> Vec<String> {
     if silent.is_empty() {
         return Vec::new();
     }
-    let told = format!(
+    let message = format!(
         "no majority: {} {} not answer; check that the agents run there; if all nodes have new addresses, run `landfall \
          cluster connect ADDRESS` here with the new address of one of them",
         silent.join(", "),
         if silent.len() == 1 { "does" } else { "do" }
     );
-    std::iter::once(told).chain(readdressing::not_here(node)).collect()
+    std::iter::once(message).chain(readdressing::not_here(node)).collect()
 }
 
 /// The owner as far as this node can tell: nobody where it would be this node and its lease is over, nor where too few

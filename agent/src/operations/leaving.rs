@@ -55,7 +55,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
         (true, _) => {
             // As far as it goes: whoever forces it knows that the rest may have to do without this node.
             if node.owner.acting().is_some()
-                && let Err(refusal) = steering::hand_over(node, None).await
+                && let Err(refusal) = steering::change_owner(node, None).await
             {
                 warnings.push(format!("the CAP was not handed over: {refusal}"));
             }

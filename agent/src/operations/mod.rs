@@ -278,7 +278,7 @@ impl Operations for Agent {
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-        relationships::hand_over(&self.control()?, &vm, request).await
+        relationships::transfer(&self.control()?, &vm, request).await
     }
 
     async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {

@@ -67,14 +67,14 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
     // The present membership ends with this.
     drop(membership);
     let state = agent.begin_next_life(survivor).await?;
-    let told = format!(
+    let message = format!(
         "{} starts incarnation {} of {} alone; no longer members: {}",
         answer.node,
         state.incarnation,
         answer.cluster,
         answer.removed.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
     );
-    agent.events().record(Happening::critical("cluster_recovered", told).node(&answer.node));
+    agent.events().record(Happening::critical("cluster_recovered", message).node(&answer.node));
     answer.recovered = true;
     answer.incarnation = state.incarnation;
     Ok(answer)

@@ -46,7 +46,7 @@ pub async fn rotate(control: &Parts, request: ClusterRotateCa) -> Result<Cluster
 async fn begin(control: &Parts, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
     let node = &control.node;
     if node.owner.acting().is_some() {
-        return rotation::begin(node, &control.papers, dry_run).await;
+        return rotation::begin(node, &control.identity_files, dry_run).await;
     }
     let target = node.owner_target()?;
     match node.calls.call(&target, Alpn::Control, &ControlRequest::RotateCa { dry_run }, BEGIN_DEADLINE).await? {

@@ -23,14 +23,14 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
     let state = node.state();
     let to = find(&state, &request.to).map_err(|refusal| refusal.field("to"))?;
     let cap = state.cap().ok_or_else(no_quorum)?.clone();
-    let (owner, term, gap_ms) = hand_over(node, Some(to.id)).await?;
+    let (owner, term, gap_ms) = change_owner(node, Some(to.id)).await?;
     let owner = node.state().members.get(&owner).map_or(to.node, |member| member.node.clone());
     Ok(BrokerMoved { cap, owner, term, gap_ms })
 }
 
 /// Has the owner, whichever node it is, hand the CAP over; who owns it then, under which term, and the gap in
 /// milliseconds.
-pub async fn hand_over(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
+pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
     if node.owner.acting().is_some() {
         let done = owner::order(node, to).await?;

@@ -58,9 +58,9 @@ async fn stored_at(control: &Parts, member: &Member) -> Result<Vec<StoredFiles>,
 }
 
 /// The answer, out of what each node has said.
-fn listed(state: &State, told: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
+fn listed(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
     let (mut replicas, mut silent_nodes) = (Vec::new(), Vec::new());
-    for (node, stored) in told {
+    for (node, stored) in reports {
         match stored {
             Ok(stored) => replicas.extend(stored.into_iter().map(|files| row(state, node.clone(), files))),
             Err(reason) => silent_nodes.push(SilentNode { node, reason }),
@@ -116,8 +116,9 @@ pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRe
         let aside = control.replicas.set_aside(id, folder.clone(), manifest).await?;
         let aside = aside.ok_or_else(|| in_use("somebody has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&aside)).await?;
-        let told = format!("the files of {vm} were removed from this node, as an operator asked: {}", folder.display());
-        let event = Happening::info("replica_files_removed", told).vm(id).node(&node.name);
+        let message =
+            format!("the files of {vm} were removed from this node, as an operator asked: {}", folder.display());
+        let event = Happening::info("replica_files_removed", message).vm(id).node(&node.name);
         node.events.record(event.with("bytes", &freed_bytes));
         paths.push(folder);
     }
@@ -166,12 +167,12 @@ mod tests {
             usage,
         };
         let [r1, r2, r3]: [NodeName; 3] = ["r1", "r2", "r3"].map(|node| node.parse().unwrap());
-        let told = vec![
+        let reports = vec![
             (r1, Ok(vec![files(1, 5, FilesUse::Superseded), files(2, 9, FilesUse::Ended)])),
             (r2, Ok(vec![files(1, 7, FilesUse::Needed("it is read".to_owned()))])),
             (r3.clone(), Err("still runs 0.1.0 (level 1), which cannot say".to_owned())),
         ];
-        let list = listed(&State::default(), told);
+        let list = listed(&State::default(), reports);
         let rows: Vec<_> = list.replicas.iter().map(|row| (row.node.as_str(), row.bytes, row.state)).collect();
         let expected =
             [("r1", 9, StoredState::Ended), ("r2", 7, StoredState::InUse), ("r1", 5, StoredState::Superseded)];

@@ -104,9 +104,9 @@ pub(super) async fn poll(control: &Parts, asked: NoticePoll) -> Result<NoticeDue
         (watched.site.notified.clone(), watched.alone.is_concerned())
     };
     if owns && site != *committed {
-        let told = format!("operators were notified; {} conditions are open", site.conditions.len());
+        let message = format!("operators were notified; {} conditions are open", site.conditions.len());
         match node.proposer.commit(Command::Notified(Form, site)).await {
-            Ok(_) => node.events.record(Happening::info("notified", told)),
+            Ok(_) => node.events.record(Happening::info("notified", message)),
             Err(refusal) => tracing::debug!(%refusal, "another owner would repeat the last notice"),
         }
     }

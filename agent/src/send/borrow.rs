@@ -34,18 +34,21 @@ impl Senders {
         let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {
             return ControlAnswer::Refused(unknown());
         };
-        let workshop = self.workshop(vm);
+        let sender_folder = self.sender_folder(vm);
         let answer = blocking(move || {
-            let _turn = workshop.enter();
+            let _turn = sender_folder.enter();
             match asked {
                 IndexRequest::Roots(root) => {
-                    let content = Record::load(&workshop.folder, relationship).0.acknowledged;
+                    let content = Record::load(&sender_folder.folder, relationship).0.acknowledged;
                     let content = content.filter(|content| content.tip.root == root).ok_or_else(unknown)?;
                     Ok(IndexAnswer::Roots(content.disks))
                 }
-                IndexRequest::Regions { disk, root, first } => {
-                    workshop.indexes()?.find(&disk, &root)?.ok_or_else(unknown)?.part(first).map(IndexAnswer::Regions)
-                }
+                IndexRequest::Regions { disk, root, first } => sender_folder
+                    .indexes()?
+                    .find(&disk, &root)?
+                    .ok_or_else(unknown)?
+                    .part(first)
+                    .map(IndexAnswer::Regions),
             }
         });
         answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(Form, answer))
@@ -94,11 +97,11 @@ impl Sender {
     }
 
     async fn fetch_disk(&self, from: &Target, disk: DiskSpec, root: Root) -> Result<(), String> {
-        let (workshop, spec) = (self.workshop.clone(), disk.clone());
+        let (sender_folder, spec) = (self.sender_folder.clone(), disk.clone());
         let begun = blocking(move || {
-            let turn = workshop.enter();
-            room::check_index(&workshop.folder, &spec.target, spec.bytes)?;
-            let indexes = workshop.indexes()?;
+            let turn = sender_folder.enter();
+            room::check_index(&sender_folder.folder, &spec.target, spec.bytes)?;
+            let indexes = sender_folder.indexes()?;
             Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, turn))
         });
         // The writer and its turn stay together, also if this sender is ended meanwhile.

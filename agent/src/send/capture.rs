@@ -14,7 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::decide::disk_size;
 use crate::node::blocking::blocking;
-pub use crate::send::folder::Workshop;
+pub use crate::send::folder::SenderFolder;
 use crate::send::record::Record;
 use crate::send::room::{ROOM_KEPT, check_index};
 use crate::send::slices::open_at;
@@ -81,7 +81,7 @@ pub struct Subject<'a> {
 /// Captures the instant that was `begun`: its change set is in the spool when this returns.
 pub async fn capture(
     clock: &Arc<dyn Clock>,
-    workshop: &Workshop,
+    sender_folder: &SenderFolder,
     subject: Subject<'_>,
     begun: (Standstill, Instant),
 ) -> Result<Captured, Refusal> {
@@ -90,7 +90,7 @@ pub async fn capture(
     let taken_at = clock.wall();
     let stopped = frozen.method == FreezeMethod::Off;
     let job = Job {
-        workshop: workshop.clone(),
+        sender_folder: sender_folder.clone(),
         clock: Arc::clone(clock),
         disks: disks.to_vec(),
         images: frozen.images.clone(),
@@ -115,12 +115,12 @@ pub async fn capture(
     // Last of all, so that a VM that leaves this node next takes the mark along.
     let mark = Mark(content_root_of(&scanned.found.disks));
     let thawed = standstill.end_as(mark, base.tip().map(|tip| Mark(tip.root))).await?;
-    workshop.record_instant(sequence, stopped.then_some(frozen.run));
+    sender_folder.record_instant(sequence, stopped.then_some(frozen.run));
     if let Some(needed) = scanned.writer.lacks() {
-        workshop.room.lacks(needed, clock.now());
+        sender_folder.room.lacks(needed, clock.now());
     }
     let instant = Taken { sequence, taken_at, stood_still_micros: thawed.stood_still_micros };
-    finish(workshop.clone(), scanned, base, instant, &frozen).await
+    finish(sender_folder.clone(), scanned, base, instant, &frozen).await
 }
 
 /// What is known of an instant besides its disks.
@@ -131,7 +131,7 @@ struct Taken {
 }
 
 async fn finish(
-    workshop: Workshop,
+    sender_folder: SenderFolder,
     scanned: Scanned,
     base: Base,
     instant: Taken,
@@ -156,7 +156,7 @@ async fn finish(
         let found = || sealed.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
         // What the next capture compares with, or is guessed by.
         let kept = if let Base::Point(_, disks) = base { disks } else { found() };
-        if let Err(refusal) = workshop.give_up(&kept) {
+        if let Err(refusal) = sender_folder.give_up(&kept) {
             tracing::warn!(%refusal, "a change set that was given up still takes room");
         }
         Err(refusal)
@@ -166,7 +166,7 @@ async fn finish(
 }
 
 struct Job {
-    workshop: Workshop,
+    sender_folder: SenderFolder,
     clock: Arc<dyn Clock>,
     disks: Vec<DiskSpec>,
     images: Vec<Image>,
@@ -196,8 +196,8 @@ struct Found {
 
 impl Job {
     fn run(self) -> Result<Scanned, Refusal> {
-        let turn = self.workshop.enter();
-        let spool = self.workshop.spool();
+        let turn = self.sender_folder.enter();
+        let spool = self.sender_folder.spool();
         let mut writer = ChangeSetWriter::create(&spool, None)?.leaving(ROOM_KEPT);
         match self.scan_disks(&mut writer) {
             Ok(found) => Ok(Scanned { writer, turn, found }),
@@ -211,7 +211,7 @@ impl Job {
     }
 
     fn scan_disks(&self, writer: &mut ChangeSetWriter) -> Result<Found, Refusal> {
-        let indexes = self.workshop.indexes()?;
+        let indexes = self.sender_folder.indexes()?;
         let mut found = Found::default();
         for (number, spec) in (0u16..).zip(&self.disks) {
             let source = open_at(&self.images, &self.views, spec)?;
@@ -264,7 +264,7 @@ impl Job {
         let found = match baseline.root().filter(|_| unchanged) {
             Some(root) => root,
             None => {
-                check_index(&self.workshop.folder, &spec.target, spec.bytes)?;
+                check_index(&self.sender_folder.folder, &spec.target, spec.bytes)?;
                 let new = indexes.begin(&spec.target, spec.bytes)?;
                 let mut spool = |extent| writer.append(&extent);
                 scan(source, number, Baseline::Index(&baseline), new, self.clock.as_ref(), &mut spool)?.root
@@ -287,7 +287,7 @@ impl Job {
         ranges: &[Range<u64>],
     ) -> Result<(Root, u64), Refusal> {
         let length = ranges.iter().map(|range| range.end - range.start).sum();
-        check_index(&self.workshop.folder, &spec.target, length)?;
+        check_index(&self.sender_folder.folder, &spec.target, length)?;
         let mut update = indexes.begin_update(&spec.target, baseline)?;
         let mut spool = |extent| writer.append(&extent);
         let delta = scan_ranges(source, number, ranges, &mut update, &mut spool)?;
@@ -347,8 +347,8 @@ mod tests {
         let file = File::options().write(true).open(&path).unwrap();
         // The clock of tests stands at 1970.
         file.set_modified(SystemTime::UNIX_EPOCH - Duration::from_secs(10)).unwrap();
-        let workshop = Workshop::new(folder.to_owned());
-        let (indexes, target): (_, DiskTarget) = (workshop.indexes().unwrap(), "vda".parse().unwrap());
+        let sender_folder = SenderFolder::new(folder.to_owned());
+        let (indexes, target): (_, DiskTarget) = (sender_folder.indexes().unwrap(), "vda".parse().unwrap());
         let image = Image { target: target.clone(), path, format: ImageFormat::Raw, bytes: BYTES };
         let of = folder.join("indexed.raw");
         std::fs::write(&of, indexed).unwrap();
@@ -358,7 +358,7 @@ mod tests {
         let stamp = Source::open(&image).unwrap().stamp().unwrap().unwrap();
         let last = LastScan { stamp, run: 3, stopped: true, began_nanos: 0 };
         let job = Job {
-            workshop,
+            sender_folder,
             clock: Arc::new(StepClock::default()),
             disks: vec![DiskSpec { target: target.clone(), bytes: BYTES }],
             images: vec![image],
@@ -382,7 +382,7 @@ mod tests {
         // Of other content than the disk's: which of them is found tells whether the disk was read.
         let indexed = random_bytes(BYTES as usize, 2);
         let (job, _) = job(folder.path(), &indexed, true);
-        let (indexes, target) = (job.workshop.indexes().unwrap(), job.disks[0].target.clone());
+        let (indexes, target) = (job.sender_folder.indexes().unwrap(), job.disks[0].target.clone());
         let scanned = job.run().unwrap();
         assert_eq!((scanned.found.disks[0].1, scanned.writer.counts().extents), (root(&indexed), 0));
         assert!(indexes.find(&target, &root(&indexed)).unwrap().is_some());

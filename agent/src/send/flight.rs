@@ -41,10 +41,10 @@ impl Sender {
 
     pub(super) async fn drop_flight(&self, line: &mut Line) -> Result<(), Trouble> {
         line.flight = None;
-        let workshop = self.workshop.clone();
+        let sender_folder = self.sender_folder.clone();
         Ok(blocking(move || {
-            let _turn = workshop.enter();
-            discard(&workshop.spool())
+            let _turn = sender_folder.enter();
+            discard(&sender_folder.spool())
         })
         .await?)
     }
@@ -95,7 +95,7 @@ impl Sender {
     /// cannot be read.
     fn read_spool(&self, first: u64) -> mpsc::Receiver<Result<Parcel, Refusal>> {
         let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
-        let spool = self.workshop.spool();
+        let spool = self.sender_folder.spool();
         let mut wrapper = Wrapper::new(Purpose::ChangeSet, self.node.state().resolved_settings().compression);
         tokio::task::spawn_blocking(move || {
             let mut read = || {
@@ -127,12 +127,12 @@ impl Sender {
         line.doubt = !confirmed;
         let disks: Vec<_> = flight.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
         line.record.acknowledge(point, flight.base, PointContent { tip: flight.tip, disks: disks.clone() });
-        let (workshop, record) = (self.workshop.clone(), line.record.clone());
+        let (sender_folder, record) = (self.sender_folder.clone(), line.record.clone());
         blocking(move || {
-            let _turn = workshop.enter();
-            record.save(&workshop.folder)?;
-            discard(&workshop.spool())?;
-            workshop.indexes()?.retain(&disks)
+            let _turn = sender_folder.enter();
+            record.save(&sender_folder.folder)?;
+            discard(&sender_folder.spool())?;
+            sender_folder.indexes()?.retain(&disks)
         })
         .await?;
         self.show_points(line);

@@ -20,7 +20,7 @@ const CHECKED: &str = "tracking-checked";
 
 /// Where the senders of one VM keep its indexes and its spool.
 #[derive(Clone, Debug)]
-pub struct Workshop {
+pub struct SenderFolder {
     /// The folder.
     pub folder: PathBuf,
     /// Whether it has the room that they need.
@@ -31,8 +31,8 @@ pub struct Workshop {
     off: Arc<std::sync::Mutex<Option<(u64, u64)>>>,
 }
 
-impl Workshop {
-    /// The workshop in `folder`. Of each folder there is one: its clones take turns.
+impl SenderFolder {
+    /// The sender's files in `folder`. Of each folder there is one: its clones take turns.
     pub fn new(folder: PathBuf) -> Self {
         Self { folder, room: Room::default(), turn: Arc::default(), untracked: Arc::default(), off: Arc::default() }
     }

@@ -97,8 +97,8 @@ impl Sender {
         }
         let compared = Compared { code: because.code().to_owned(), message: why.to_owned(), at: now };
         self.figures.send_modify(|figures| figures.compared = Some(compared));
-        let told = format!("both sides of {name} are being compared: {why}");
-        let event = Happening::info("resync", told).vm(self.primary.vm.id).node(&self.node.name);
+        let message = format!("both sides of {name} are being compared: {why}");
+        let event = Happening::info("resync", message).vm(self.primary.vm.id).node(&self.node.name);
         self.node.events.record(event.with("because", because.code()));
         Ok(())
     }
@@ -106,7 +106,7 @@ impl Sender {
     /// Shows the change set that is about to be sent.
     pub(super) async fn record_flight(&self, line: &Line) {
         let Some(flight) = &line.flight else { return };
-        let spool = self.workshop.spool();
+        let spool = self.sender_folder.spool();
         let length = blocking(move || Ok(std::fs::metadata(&spool).map_or(0, |found| found.len())));
         let bytes = length.await.unwrap_or_default();
         let shown = InFlight { sequence: flight.tip.sequence, taken_at: flight.taken_at, bytes };
@@ -127,6 +127,6 @@ impl Sender {
             self.tally.ended(&Ended { missed, bytes, latency });
         }
         self.tally.resynced(self.primary.resync);
-        self.tally.save(&self.workshop.folder).await;
+        self.tally.save(&self.sender_folder.folder).await;
     }
 }

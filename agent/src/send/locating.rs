@@ -60,8 +60,8 @@ impl Sender {
             Err(refusal) => return Err(Trouble::Refused(refusal)),
         };
         line.at = Some(at.clone());
-        let told = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
-        let event = Happening::info("replica_located", told).vm(self.primary.vm.id).node(&self.node.name);
+        let message = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
+        let event = Happening::info("replica_located", message).vm(self.primary.vm.id).node(&self.node.name);
         self.node.events.record(event.with("epoch", &at.epoch));
         self.received_at(&at);
         Ok(at)

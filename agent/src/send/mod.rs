@@ -50,7 +50,7 @@ use tokio::time::sleep;
 use crate::decide::cycle::{self, Cycle, Failure};
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::send::capture::{Workshop, discard};
+use crate::send::capture::{SenderFolder, discard};
 use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
@@ -76,7 +76,7 @@ pub struct Sender {
     /// The broker of the replica's cluster.
     pub broker: BrokerClient,
     /// Where indexes and the spool are.
-    pub workshop: Workshop,
+    pub sender_folder: SenderFolder,
     /// What the sender says of itself.
     pub figures: watch::Sender<SenderFigures>,
     /// Where the replica was last heard to be.
@@ -119,9 +119,9 @@ struct Line {
 
 /// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
 /// no instant, and one of an earlier relationship does not match the other side's content. Blocks.
-fn load(workshop: &Workshop, relationship: UnixMillis) -> Result<(Record, Option<ChangeSet>), Refusal> {
-    let (folder, spool) = (&workshop.folder, workshop.spool());
-    let _turn = workshop.enter();
+fn load(sender_folder: &SenderFolder, relationship: UnixMillis) -> Result<(Record, Option<ChangeSet>), Refusal> {
+    let (folder, spool) = (&sender_folder.folder, sender_folder.spool());
+    let _turn = sender_folder.enter();
     std::fs::create_dir_all(folder)
         .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
     let (record, is_new) = Record::load(folder, relationship);
@@ -142,13 +142,13 @@ impl Sender {
     /// Sends until the task is dropped.
     pub async fn run(mut self) {
         let relationship = self.primary.created_at;
-        let workshop = self.workshop.clone();
-        let loaded = blocking(move || load(&workshop, relationship)).await;
+        let sender_folder = self.sender_folder.clone();
+        let loaded = blocking(move || load(&sender_folder, relationship)).await;
         let (record, flight) = loaded.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %self.primary.vm.name, %refusal, "the sender's saved record cannot be read");
             (Record { relationship, ..Record::default() }, None)
         });
-        self.tally.load(&self.workshop.folder).await;
+        self.tally.load(&self.sender_folder.folder).await;
         let mut line = Line {
             at: None,
             heard: None,
@@ -211,7 +211,7 @@ impl Sender {
                 Err(trouble) => trouble,
             };
             line.session = None;
-            self.tally.save(&self.workshop.folder).await;
+            self.tally.save(&self.sender_folder.folder).await;
             self.log_failure(&trouble.refusal(), failures);
             match trouble {
                 Trouble::Moved(to) if redirects < REDIRECTS => {
@@ -258,8 +258,8 @@ impl Sender {
                 () = self.nudge.notified() => {}
             }
             if failures == 1 {
-                let told = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
-                self.node.events.record(Happening::warning("sending_failed", told).vm(self.primary.vm.id));
+                let message = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
+                self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
     }
@@ -291,8 +291,8 @@ impl Sender {
         }
         self.reconcile_flight(line, &session).await?;
         if line.flight.is_none() {
-            let (workshop, now) = (self.workshop.clone(), self.node.outside.clock.now());
-            blocking(move || workshop.room.check(&workshop.folder, now)).await?;
+            let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.now());
+            blocking(move || sender_folder.room.check(&sender_folder.folder, now)).await?;
             self.activity("comparing");
             self.borrow_indexes(line, session.newest).await;
             let base = prepare::base(self, line.record.acknowledged.clone(), &mut session).await?;
@@ -352,10 +352,10 @@ impl Sender {
         if !line.record.learn(&session.points) {
             return Ok(());
         }
-        let (workshop, record) = (self.workshop.clone(), line.record.clone());
+        let (sender_folder, record) = (self.sender_folder.clone(), line.record.clone());
         blocking(move || {
-            let _turn = workshop.enter();
-            record.save(&workshop.folder)
+            let _turn = sender_folder.enter();
+            record.save(&sender_folder.folder)
         })
         .await?;
         self.show_points(line);

@@ -18,7 +18,7 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::mpsc;
 
-use super::capture::{Base, Workshop, nanos};
+use super::capture::{Base, SenderFolder, nanos};
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
@@ -115,11 +115,11 @@ async fn make_ready(
 }
 
 async fn indexes_of(sender: &Sender, known: &PointContent) -> Result<Indexes, Refusal> {
-    let (workshop, known) = (sender.workshop.clone(), known.clone());
+    let (sender_folder, known) = (sender.sender_folder.clone(), known.clone());
     let disks: Vec<DiskSpec> = sender.primary.vm.disks.clone();
     blocking(move || {
-        let _turn = workshop.enter();
-        let indexes = workshop.indexes()?;
+        let _turn = sender_folder.enter();
+        let indexes = sender_folder.indexes()?;
         for disk in &disks {
             let root: Option<Root> =
                 known.disks.iter().find(|(target, _)| *target == disk.target).map(|(_, root)| *root);
@@ -161,9 +161,9 @@ impl Compared {
 
 /// Hashes a disk, compares its tree with the holder's, and marks what differs as not known.
 async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) -> Result<Compared, Trouble> {
-    let (workshop, clock, disk) = (sender.workshop.clone(), sender.node.outside.clock.clone(), subject.disk);
+    let (sender_folder, clock, disk) = (sender.sender_folder.clone(), sender.node.outside.clock.clone(), subject.disk);
     let (spec, origin, (run, stopped)) = (disk.clone(), subject.origin.clone(), (subject.run, subject.stopped));
-    let hashed = blocking(move || hash_disk(&workshop, clock.as_ref(), &spec, &origin, (run, stopped)));
+    let hashed = blocking(move || hash_disk(&sender_folder, clock.as_ref(), &spec, &origin, (run, stopped)));
     let (mut index, scan) = hashed.await?;
     let mut comparison = Comparison::new(disk.bytes);
     let mut theirs_end = u64::MAX;
@@ -177,9 +177,9 @@ async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) 
         comparison.answer(&own, &theirs)?;
     }
     let ranges = comparison.into_ranges();
-    let (marked, workshop) = (ranges.clone(), sender.workshop.clone());
+    let (marked, sender_folder) = (ranges.clone(), sender.sender_folder.clone());
     blocking(move || {
-        let _turn = workshop.enter();
+        let _turn = sender_folder.enter();
         if marked.is_empty() {
             return Ok(());
         }
@@ -216,14 +216,14 @@ async fn hashes_there(
 
 /// Hashes a disk into its fuzzy index; with what is to be remembered of it, where its file can tell of changes.
 fn hash_disk(
-    workshop: &Workshop,
+    sender_folder: &SenderFolder,
     clock: &dyn Clock,
     disk: &DiskSpec,
     origin: &Origin,
     (run, stopped): (u64, bool),
 ) -> Result<(HashIndex, Option<LastScan>), Refusal> {
-    let _turn = workshop.enter();
-    let indexes = workshop.indexes()?;
+    let _turn = sender_folder.enter();
+    let indexes = sender_folder.indexes()?;
     let source = origin.open()?;
     let last = last_scan(&source, clock, run, stopped)?;
     let writer = indexes.begin(&disk.target, disk.bytes)?;
@@ -231,7 +231,7 @@ fn hash_disk(
     let baseline = earlier.as_ref().map_or(Baseline::None, Baseline::Guess);
     scan(&source, 0, baseline, writer, clock, &mut |_: Extent| Ok(()))?;
     source.close();
-    Ok((open_fuzzy(workshop, disk)?, last))
+    Ok((open_fuzzy(sender_folder, disk)?, last))
 }
 
 /// What to remember of a scan that is about to begin.
@@ -240,8 +240,8 @@ fn last_scan(source: &Reading, clock: &dyn Clock, run: u64, stopped: bool) -> Re
     Ok(stamp.map(|stamp| LastScan { stamp, run, stopped, began_nanos }))
 }
 
-fn open_fuzzy(workshop: &Workshop, disk: &DiskSpec) -> Result<HashIndex, Refusal> {
-    HashIndex::open_writable(&workshop.indexes()?.fuzzy_path(&disk.target))?.ok_or_else(|| {
+fn open_fuzzy(sender_folder: &SenderFolder, disk: &DiskSpec) -> Result<HashIndex, Refusal> {
+    HashIndex::open_writable(&sender_folder.indexes()?.fuzzy_path(&disk.target))?.ok_or_else(|| {
         Refusal::new(Class::Failed, "index_lost", format!("the index of disk '{}' is missing", disk.target))
     })
 }
@@ -260,7 +260,7 @@ async fn fill(
     pass: Pass,
 ) -> Result<Option<LastScan>, Trouble> {
     let Subject { number, disk, origin, run, stopped, progress } = subject;
-    let (workshop, clock, spec) = (sender.workshop.clone(), sender.node.outside.clock.clone(), disk.clone());
+    let (sender_folder, clock, spec) = (sender.sender_folder.clone(), sender.node.outside.clock.clone(), disk.clone());
     let (ahead, mut extents) = mpsc::channel::<Parcel>(EXTENTS_AHEAD);
     let mut wrapper = Wrapper::new(Purpose::Fill, sender.node.state().resolved_settings().compression);
     let reading = tokio::spawn(blocking(move || {
@@ -269,18 +269,18 @@ async fn fill(
                 .blocking_send(wrapper.wrap(extent)?)
                 .map_err(|_| Refusal::new(Class::Failed, "session_ended", "the session has ended"))
         };
-        let _turn = workshop.enter();
+        let _turn = sender_folder.enter();
         let source = origin.open()?;
         let whole = match pass {
             Pass::Everything => {
                 let last = last_scan(&source, clock.as_ref(), run, stopped)?;
-                room::check_index(&workshop.folder, &spec.target, spec.bytes)?;
-                let writer = workshop.indexes()?.begin(&spec.target, spec.bytes)?;
+                room::check_index(&sender_folder.folder, &spec.target, spec.bytes)?;
+                let writer = sender_folder.indexes()?.begin(&spec.target, spec.bytes)?;
                 scan(&source, number, Baseline::Zeroes, writer, clock.as_ref(), &mut sink)?;
                 last
             }
             Pass::Ranges(ranges) => {
-                let mut index = open_fuzzy(&workshop, &spec)?;
+                let mut index = open_fuzzy(&sender_folder, &spec)?;
                 send_ranges(&source, number, &ranges, Some(&mut index), &mut sink)?;
                 index.sync()?;
                 None

@@ -35,8 +35,8 @@ impl Senders {
                 if this.unfollowed().record(vm, &ended)
                     && let Err(refusal) = ended
                 {
-                    let told = format!("the changed disks of {} are not replicated yet: {refusal}", primary.vm.name);
-                    this.node().events.record(Happening::warning("disks_not_followed", told).vm(vm));
+                    let message = format!("the changed disks of {} are not replicated yet: {refusal}", primary.vm.name);
+                    this.node().events.record(Happening::warning("disks_not_followed", message).vm(vm));
                 }
                 this.end_step(vm);
             });
@@ -55,8 +55,8 @@ impl Senders {
     async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
         self.place(&primary.to, now, primary.frequency, primary.recovery_points).await?;
         self.node().proposer.commit(Command::Reshape(Box::new(now.clone()))).await?;
-        if let Some(told) = changes(&primary.vm, now) {
-            let event = Happening::info("disks_changed", format!("disks of {}: {told}", now.name));
+        if let Some(phrases) = changes(&primary.vm, now) {
+            let event = Happening::info("disks_changed", format!("disks of {}: {phrases}", now.name));
             self.node().events.record(event.vm(now.id).node(&self.node().name));
         }
         Ok(())
@@ -94,20 +94,20 @@ pub(super) fn turned(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
 
 /// What happened to the disks, in words; `None` where nothing did.
 fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
-    let mut told = Vec::new();
+    let mut phrases = Vec::new();
     for disk in &now.disks {
         match bytes_of(before, &disk.target) {
-            None => told.push(format!("{} is added", disk.target)),
+            None => phrases.push(format!("{} is added", disk.target)),
             Some(bytes) if bytes != disk.bytes => {
-                told.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
+                phrases.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
             }
             Some(_) => {}
         }
     }
     for disk in before.disks.iter().filter(|disk| bytes_of(now, &disk.target).is_none()) {
-        told.push(format!("{} is removed", disk.target));
+        phrases.push(format!("{} is removed", disk.target));
     }
-    (!told.is_empty()).then(|| told.join(", "))
+    (!phrases.is_empty()).then(|| phrases.join(", "))
 }
 
 #[cfg(test)]

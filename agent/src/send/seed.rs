@@ -129,9 +129,9 @@ pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, i
     };
     let seed = done?;
     let what = if import { "is imported: the first session compares it" } else { "is written" };
-    let told = format!("a seed of {} {what}", seed.name);
+    let message = format!("a seed of {} {what}", seed.name);
     let kind = if import { "seed_imported" } else { "seed_exported" };
-    node.events.record(Happening::info(kind, told).vm(vm).node(&node.name));
+    node.events.record(Happening::info(kind, message).vm(vm).node(&node.name));
     Ok(seed)
 }
 

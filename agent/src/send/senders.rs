@@ -24,7 +24,7 @@ use crate::node::Node;
 use crate::node::changes::Changes;
 use crate::node::targets::control_target;
 use crate::send::Sender;
-use crate::send::capture::Workshop;
+use crate::send::capture::SenderFolder;
 use crate::send::limits::Limits;
 use crate::send::places::Places;
 use crate::send::tally::{Tallies, Tally};
@@ -55,7 +55,7 @@ pub struct Senders {
     copies: Transfers,
     limits: Limits,
     /// Of each VM that was sent from here: a sender that follows another must take turns with what that left running.
-    workshops: Arc<Mutex<BTreeMap<VmId, Workshop>>>,
+    workshops: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
     tallies: Tallies,
 }
 
@@ -177,12 +177,12 @@ impl Senders {
         match committed {
             Ok(_) => {
                 let sends = self.node.state().primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node.me));
-                let told = match step {
+                let message = match step {
                     Step::Claim { .. } if sends => format!("this node sends {name} now"),
                     Step::Claim { .. } => format!("{name} is on this node and also on the node that sends it"),
                     Step::Release => format!("{name} is no longer on this node: the node gives up its sender role"),
                 };
-                self.node.events.record(Happening::info("sender_role", told).vm(vm).node(&self.node.name));
+                self.node.events.record(Happening::info("sender_role", message).vm(vm).node(&self.node.name));
             }
             Err(refusal) => tracing::info!(%vm, ?step, %refusal, "sender role not committed"),
         }
@@ -246,7 +246,7 @@ impl Senders {
             node: self.node.clone(),
             primary: primary.clone(),
             broker,
-            workshop: self.workshop(primary.vm.id),
+            sender_folder: self.sender_folder(primary.vm.id),
             figures,
             heard: hearing,
             hurry: Arc::clone(&hurry),
@@ -262,8 +262,8 @@ impl Senders {
         Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry })
     }
 
-    pub(crate) fn workshop(&self, vm: VmId) -> Workshop {
-        lock(&self.workshops).entry(vm).or_insert_with(|| Workshop::new(self.folder(vm))).clone()
+    pub(crate) fn sender_folder(&self, vm: VmId) -> SenderFolder {
+        lock(&self.workshops).entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
     }
 
     /// Where this node keeps what it remembers as the sender of `vm`, also when it is that no longer.
@@ -286,8 +286,8 @@ impl Senders {
     pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
         let running = lock(&self.running);
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
-            let told = format!("{from} reports that {} receives {} now", to.node, sender.primary.vm.name);
-            let event = Happening::info("replica_moved", told).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
+            let message = format!("{from} reports that {} receives {} now", to.node, sender.primary.vm.name);
+            let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
             let newer = sender.heard.send_if_modified(|heard| {
                 let newer = heard.as_ref().is_none_or(|heard| heard.epoch < to.epoch);
                 if newer {
@@ -312,9 +312,9 @@ impl Senders {
     pub fn resumed(&self, from: &Fqdn, vm: VmId) {
         if let Some(sender) = lock(&self.running).get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
-            let told =
+            let message =
                 format!("{from} has resumed the replication of {}, which was paused there", sender.primary.vm.name);
-            self.node.events.record(Happening::info("replica_resumed", told).vm(vm).node(&self.node.name));
+            self.node.events.record(Happening::info("replica_resumed", message).vm(vm).node(&self.node.name));
         }
     }
 
@@ -413,8 +413,8 @@ impl Senders {
             true => broker.take_over(wish, BROKER_DEADLINE).await?,
             false => broker.place(wish, BROKER_DEADLINE).await?,
         };
-        let told = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-        lock(&self.passed_over).insert(vm.id, told);
+        let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
+        lock(&self.passed_over).insert(vm.id, reasons);
         Ok(at)
     }
 

@@ -129,7 +129,7 @@ pub struct Meter {
 async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) -> Result<T, String> {
     let received = frame::receive_sized(stream, Alpn::Data.frame_max()).await.map_err(|error| error.to_string())?;
     let (message, size) = received.ok_or("the session has ended")?;
-    tally.carried(0, size);
+    tally.count_traffic(0, size);
     Ok(message)
 }
 
@@ -152,7 +152,7 @@ impl Session {
             opened.map_err(|error| Trouble::NoNode(error.to_string()))?;
         let most = Alpn::Data.frame_max();
         let hello = frame::encode(hello, most).map_err(|error| Trouble::Lost(error.to_string()))?;
-        meter.tally.carried(0, hello.len() as u64);
+        meter.tally.count_traffic(0, hello.len() as u64);
         stream.write_all(&hello).await.map_err(|error| Trouble::Lost(error.to_string()))?;
         let welcome = match timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await {
             Ok(Ok(welcome)) => welcome,
@@ -244,7 +244,7 @@ impl Session {
             }
             let piece = frame.split_to(self.meter.pace.piece().min(frame.len()));
             let wait = self.meter.pace.take(self.meter.clock.as_ref(), piece.len());
-            self.meter.tally.carried(std::mem::take(&mut content), piece.len() as u64);
+            self.meter.tally.count_traffic(std::mem::take(&mut content), piece.len() as u64);
             self.write_piece(piece, wait).await?;
         }
         Ok(())

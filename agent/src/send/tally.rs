@@ -113,7 +113,7 @@ impl Tally {
     }
 
     /// Counts what goes over the line: bytes of a frame, and of the content in it.
-    pub fn carried(&self, content: u64, frame: u64) {
+    pub fn count_traffic(&self, content: u64, frame: u64) {
         let mut kept = lock(&self.kept);
         kept.traffic = kept.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
     }
@@ -237,7 +237,7 @@ impl Tallies {
             let Some(primary) = state.primaries.get(vm) else { continue };
             let Some(before) = tally.roll(now, window) else { continue };
             let name = &primary.vm.name;
-            let told = format!(
+            let message = format!(
                 "{name} from {} to {}: {} cycles, {} missed, {} failures, {} bytes",
                 Utc::from(before.since),
                 Utc::from(before.until),
@@ -246,7 +246,7 @@ impl Tallies {
                 before.failures,
                 before.bytes
             );
-            let event = Happening::info("statistics", told).vm(*vm).node(&node.name);
+            let event = Happening::info("statistics", message).vm(*vm).node(&node.name);
             let event = event.with("cycles", &before.cycles).with("missed", &before.missed);
             let event = event.with("failures", &before.failures).with("network_failures", &before.network_failures);
             let event = event.with("bytes", &before.bytes);
@@ -330,13 +330,13 @@ mod tests {
         let (tallies, vm) = (Tallies::default(), primary(3).vm.id);
         let tally = tallies.of(&primary(3));
         tally.load(folder.path()).await;
-        tally.carried(4096, 3000);
-        tally.carried(0, 100);
+        tally.count_traffic(4096, 3000);
+        tally.count_traffic(0, 100);
         assert_eq!(tallies.sent(vm), of(4096, 3100));
         // Back after another node had it: counted on, not twice, and what that node says is added.
         let again = tallies.of(&primary(9));
         again.load(folder.path()).await;
-        again.carried(4096, 500);
+        again.count_traffic(4096, 500);
         again.sent_elsewhere(of(10_000, 9_000));
         again.sent_elsewhere(Traffic::default());
         assert_eq!(tallies.sent(vm), of(18_192, 12_600), "who does not answer once was not forgotten");

@@ -12,7 +12,7 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
-use super::capture::{Base, Subject, Workshop, capture, lost_index};
+use super::capture::{Base, SenderFolder, Subject, capture, lost_index};
 use super::extent_range;
 use super::session::{Session, Trouble};
 use super::slices::{BUSY_PAUSE, BUSY_TRIES, Origin, open_at};
@@ -130,16 +130,16 @@ impl Sender {
             self.record_application(line, &begun.1);
         }
         let unknown = begun.1.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
-        self.workshop.note_unknown(unknown.collect(), written.since.is_some());
+        self.sender_folder.note_unknown(unknown.collect(), written.since.is_some());
         let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
         let subject = Subject { disks, base, sequence, record: &line.record, written };
-        let captured = capture(&self.node.outside.clock, &self.workshop, subject, begun).await?;
+        let captured = capture(&self.node.outside.clock, &self.sender_folder, subject, begun).await?;
         for (disk, bytes) in &captured.missed {
-            let told = format!(
+            let message = format!(
                 "disk {disk} of {}: {bytes} bytes had changed that the VM service did not report; they are sent now",
                 self.primary.vm.name
             );
-            self.node.events.record(Happening::warning("tracking_wrong", told).vm(self.primary.vm.id));
+            self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
         }
         self.figures.send_modify(|figures| {
             figures.freeze = Some(match captured.method {
@@ -204,10 +204,10 @@ impl Sender {
         if instant.views.iter().all(|view| !view.is_tracked()) {
             return Ok(false);
         }
-        let (workshop, now) = (self.workshop.clone(), self.node.outside.clock.wall());
+        let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.wall());
         blocking(move || {
-            let due = workshop.is_check_due(now)?;
-            if due { workshop.note_check(now).map(|()| true) } else { Ok(false) }
+            let due = sender_folder.is_check_due(now)?;
+            if due { sender_folder.note_check(now).map(|()| true) } else { Ok(false) }
         })
         .await
     }
@@ -217,7 +217,7 @@ impl Sender {
         let view = instant.views.iter().find(|view| view.target == disk.target);
         view.is_some_and(|view| !view.is_tracked())
             && disk.bytes > SMALL_BYTES
-            && !self.workshop.is_untracked(&disk.target)
+            && !self.sender_folder.is_untracked(&disk.target)
     }
 
     /// Finds out what differs from the sender's own indexes: in slices, so that others can have the VM meanwhile. What is
@@ -250,8 +250,9 @@ impl Sender {
             let origin = Origin::of(&self.node, &report, disk).await?;
             let root = roots.iter().find(|(target, _)| *target == disk.target).map(|(_, root)| *root);
             let root = root.ok_or_else(|| lost_index(&disk.target))?;
-            let (workshop, clock, spec) = (self.workshop.clone(), Arc::clone(&self.node.outside.clock), disk.clone());
-            let found = blocking(move || differences(&workshop, clock.as_ref(), &spec, root, &origin));
+            let (sender_folder, clock, spec) =
+                (self.sender_folder.clone(), Arc::clone(&self.node.outside.clock), disk.clone());
+            let found = blocking(move || differences(&sender_folder, clock.as_ref(), &spec, root, &origin));
             let found = found.await?;
             written.unreported.extend(reported.map(|known| (disk.target.clone(), without(&found, &known))));
             written.beside.push((disk.target.clone(), found));
@@ -262,14 +263,14 @@ impl Sender {
 
 /// Where a disk differs from its index of `root`. Blocks for as long as reading it takes.
 fn differences(
-    workshop: &Workshop,
+    sender_folder: &SenderFolder,
     clock: &dyn Clock,
     disk: &DiskSpec,
     root: Root,
     origin: &Origin,
 ) -> Result<Vec<Range<u64>>, Refusal> {
-    let _turn = workshop.enter();
-    let indexes = workshop.indexes()?;
+    let _turn = sender_folder.enter();
+    let indexes = sender_folder.indexes()?;
     let index = indexes.find(&disk.target, &root)?.ok_or_else(|| lost_index(&disk.target))?;
     let (writer, mut ranges) = (indexes.begin(&disk.target, disk.bytes)?, Ranges::new(disk.bytes));
     let mut sink = |extent: Extent| {

@@ -106,8 +106,8 @@ async fn take_over(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         return Err(mismatched("the owner"));
     };
     let at = location(&node.state(), &replica)?;
-    let told = format!("{primary} is the primary of {name} from now on");
-    node.events.record(Happening::warning("replica_taken_over", told).vm(replica.vm.id).node(&at.node));
+    let message = format!("{primary} is the primary of {name} from now on");
+    node.events.record(Happening::warning("replica_taken_over", message).vm(replica.vm.id).node(&at.node));
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
 }
 
@@ -225,14 +225,15 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         }
         match registered(node, &replica, position).await {
             Ok(()) => {
-                let told = format!("{} is placed on {} for {primary}", replica.vm.name, at.node);
-                node.events.record(Happening::info("replica_placed", told).vm(replica.vm.id).node(&at.node));
+                let message = format!("{} is placed on {} for {primary}", replica.vm.name, at.node);
+                node.events.record(Happening::info("replica_placed", message).vm(replica.vm.id).node(&at.node));
                 let passed_over = with_silent(passed_over, &silent);
                 return Ok(BrokerAnswer::Placed { at, passed_over });
             }
             Err(refusal) => {
-                let told = format!("{} did not register the replica of {}: {refusal}", at.node, replica.vm.name);
-                node.events.record(Happening::warning("replica_not_registered", told).vm(replica.vm.id).node(&at.node));
+                let message = format!("{} did not register the replica of {}: {refusal}", at.node, replica.vm.name);
+                node.events
+                    .record(Happening::warning("replica_not_registered", message).vm(replica.vm.id).node(&at.node));
                 silent.push(at.node);
                 except = Some(replica.receiver());
                 instead_of = Some(replica.epoch);

@@ -40,18 +40,20 @@ impl Parts {
         }
         match caller {
             Caller::Member { member } => match request {
-                ControlRequest::Renew { public_key } => renewal::answer(&self.node, &self.papers, member, &public_key),
+                ControlRequest::Renew { public_key } => {
+                    renewal::answer(&self.node, &self.identity_files, member, &public_key)
+                }
                 ControlRequest::Recall => rollback::answer(&self.node, member.id),
                 ControlRequest::RotateCa { dry_run } => {
-                    match rotation::begin(&self.node, &self.papers, dry_run).await {
+                    match rotation::begin(&self.node, &self.identity_files, dry_run).await {
                         Ok((missed, position)) => ControlAnswer::Rotates { missed, position },
                         Err(refusal) => ControlAnswer::Refused(refusal),
                     }
                 }
                 ControlRequest::KeepCa { term, step, key } => {
-                    rotation::retain_key(&self.node, &self.papers, member.id, term, &step, &key)
+                    rotation::retain_key(&self.node, &self.identity_files, member.id, term, &step, &key)
                 }
-                ControlRequest::AskCa(ca) => rotation::give_key(&self.node, &self.papers, &ca),
+                ControlRequest::AskCa(ca) => rotation::give_key(&self.node, &self.identity_files, &ca),
                 ControlRequest::Propose { request, command } => self.propose(member, request, *command).await,
                 request => self.answer_member(request).await,
             },
@@ -107,7 +109,7 @@ impl Parts {
             // It would count for those who ask, and cannot vote for them.
             ControlRequest::Hears if !node.gate.is_open() => ControlAnswer::Refused(rollback::takes_no_part()),
             ControlRequest::Hears => ControlAnswer::Hears(owner::hears(node)),
-            ControlRequest::HandOver { to } => hand_over(node, to).await,
+            ControlRequest::HandOver { to } => change_owner(node, to).await,
             ControlRequest::AwaitRegistered { term, vm, epoch, position } => {
                 await_registered(node, term, vm, epoch, position).await
             }
@@ -208,9 +210,9 @@ impl Parts {
     }
 }
 
-async fn hand_over(node: &Node, to: Option<MemberId>) -> ControlAnswer {
+async fn change_owner(node: &Node, to: Option<MemberId>) -> ControlAnswer {
     match owner::order(node, to).await {
-        Ok(owner::HandedOver { owner, term, gap }) => {
+        Ok(owner::OwnerChanged { owner, term, gap }) => {
             let gap_ms = u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
             ControlAnswer::HandedOver { owner, term, gap_ms }
         }

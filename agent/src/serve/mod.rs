@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, Unfit};
@@ -49,7 +49,7 @@ pub struct Services {
     /// Where replicas land.
     pub receiver: Receiver,
     /// The CA, where this node may issue.
-    pub papers: Papers,
+    pub identity_files: IdentityFiles,
 }
 
 /// Accepts the connections of one endpoint until the task is dropped. An endpoint whose socket failed is started
@@ -160,7 +160,9 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
         },
         Alpn::Join => {
             stream
-                .answer(async |request: JoinRequest| Some(join::answer(node, &services.papers, link, request).await))
+                .answer(async |request: JoinRequest| {
+                    Some(join::answer(node, &services.identity_files, link, request).await)
+                })
                 .await
         }
         Alpn::Gossip | Alpn::Data => Ok(()),

@@ -4,7 +4,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Since;
 use landfall_proto::message::control::Figures;
 
-use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::health::failed_return;
 use crate::failover::Failover;
 use crate::keep::replicas::Replicas;
@@ -26,7 +26,7 @@ pub struct Parts {
     /// Why other nodes were not taken when its VMs' replicas were placed.
     pub placements: Placements,
     /// The files of its identity.
-    pub papers: Papers,
+    pub identity_files: IdentityFiles,
     /// What it remembers for its operators.
     pub watch: crate::node::watched::Watch,
 }

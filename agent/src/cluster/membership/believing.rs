@@ -10,7 +10,7 @@ use landfall_store::State;
 use landfall_store::consensus;
 use landfall_store::kv::Kv;
 
-use crate::cluster::membership::enrolment::{Enrolment, Papers};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::readdressing;
 use crate::node::Node;
@@ -25,11 +25,11 @@ pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust
 /// so remembered.
 pub async fn at_first(
     trust: &Trust,
-    papers: &Papers,
+    identity_files: &IdentityFiles,
     enrolment: &Enrolment,
     kv: &Arc<dyn Kv>,
 ) -> Result<MemberList, Refusal> {
-    let list = papers.members()?.unwrap_or_else(|| enrolment.members.clone());
+    let list = identity_files.members()?.unwrap_or_else(|| enrolment.members.clone());
     let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
     let foreseen = consensus::foresee(Arc::clone(kv), enrolment.member).await;
     let state =
@@ -43,7 +43,7 @@ pub async fn at_first(
 ///
 /// Right after a start the applied state may be older than what [`at_first`] found: nobody who was removed since is
 /// believed again meanwhile.
-pub async fn follow_lists(node: Node, wire: RaftWire, papers: Papers) {
+pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
     if !planted::is(Bug::SnapshotBelieved) {
         node.consensus.caught_up().await;
     }
@@ -63,7 +63,7 @@ pub async fn follow_lists(node: Node, wire: RaftWire, papers: Papers) {
                 applied = Some(list.position);
                 wire.set_members(list.clone());
                 readdressing::forget_listed(&node, &list);
-                if let Err(refusal) = papers.remember(&list) {
+                if let Err(refusal) = identity_files.remember(&list) {
                     tracing::warn!(%refusal, "the member list is not remembered");
                 }
             }

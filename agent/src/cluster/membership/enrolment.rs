@@ -63,13 +63,13 @@ pub struct Enrolment {
 
 /// The files of a node's identity.
 #[derive(Clone)]
-pub struct Papers {
+pub struct IdentityFiles {
     files: Arc<dyn Files>,
     rotating: Arc<Mutex<()>>,
 }
 
-impl Papers {
-    /// The papers kept in `files`.
+impl IdentityFiles {
+    /// The identity kept in `files`.
     pub fn new(files: Arc<dyn Files>) -> Self {
         Self { files, rotating: Arc::default() }
     }
@@ -262,22 +262,22 @@ mod tests {
 
     #[test]
     fn the_keys_of_both_cas_are_kept_while_one_follows_the_other() {
-        let papers = Papers::new(Arc::new(MemoryFiles::default()));
+        let identity_files = IdentityFiles::new(Arc::new(MemoryFiles::default()));
         let (first, next, third) = (ca(1), ca(2), ca(3));
-        let has = |ca: &Authority| papers.authority(ca.certificate()).unwrap().is_some();
-        papers.take_keys(&[key(&first)]).unwrap();
-        papers.retain_next(&key(&next)).unwrap();
-        papers.promote_next(first.certificate()).unwrap();
+        let has = |ca: &Authority| identity_files.authority(ca.certificate()).unwrap().is_some();
+        identity_files.take_keys(&[key(&first)]).unwrap();
+        identity_files.retain_next(&key(&next)).unwrap();
+        identity_files.promote_next(first.certificate()).unwrap();
         assert!(has(&first) && has(&next), "both count");
         let random = SeededRandom::new(4);
         let step = first.warrant(&next, Position::default(), &random, &MachineClock).unwrap();
         let line = CaLine { after: vec![step], rotating: true, ..CaLine::of(first.certificate().to_vec()) };
-        assert_eq!(papers.keys(&line).unwrap(), [key(&first), key(&next)]);
+        assert_eq!(identity_files.keys(&line).unwrap(), [key(&first), key(&next)]);
         // Retired; the next rotation begins before anything else was done here.
-        papers.promote_next(next.certificate()).unwrap();
-        papers.retain_next(&key(&third)).unwrap();
+        identity_files.promote_next(next.certificate()).unwrap();
+        identity_files.retain_next(&key(&third)).unwrap();
         assert!(!has(&first) && has(&next) && has(&third));
-        papers.promote_next(next.certificate()).unwrap();
+        identity_files.promote_next(next.certificate()).unwrap();
         assert!(has(&next) && has(&third), "it is not the present one yet");
     }
 }

@@ -19,7 +19,7 @@ use landfall_proto::{Class, Code, Refusal, frame};
 use landfall_store::consensus::OLDER_VERSION;
 use tokio::time::Instant;
 
-use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::{renewal, returning};
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -38,8 +38,8 @@ const HOPS_MAX: usize = 8;
 const UNKNOWN_TOKEN: &str = "unknown_token";
 
 /// Answers one join request that came over `link`.
-pub async fn answer(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) -> JoinAnswer {
-    match admit(node, papers, link, request).await {
+pub async fn answer(node: &Node, identity_files: &IdentityFiles, link: &Link, request: JoinRequest) -> JoinAnswer {
+    match admit(node, identity_files, link, request).await {
         Ok(answer) => answer,
         Err(refusal) => {
             let why = format!("a request to join or pair: {refusal}");
@@ -49,9 +49,14 @@ pub async fn answer(node: &Node, papers: &Papers, link: &Link, request: JoinRequ
     }
 }
 
-async fn admit(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) -> Result<JoinAnswer, Refusal> {
+async fn admit(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    link: &Link,
+    request: JoinRequest,
+) -> Result<JoinAnswer, Refusal> {
     if request.ticket == BY_KEY {
-        return returning::answer(node, papers, &link.caller().key(), request.ask).await;
+        return returning::answer(node, identity_files, &link.caller().key(), request.ask).await;
     }
     let state = node.state();
     let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket)?;
@@ -67,7 +72,7 @@ async fn admit(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) 
             if link.level() < state.level {
                 return Err(too_old(&name, link.level(), state.level));
             }
-            let Some(authority) = papers.authority(state.ca.line.newest())? else {
+            let Some(authority) = identity_files.authority(state.ca.line.newest())? else {
                 let others = issuers(&state, node.me).map(|member| member.control);
                 return Ok(JoinAnswer::Elsewhere(others.collect()));
             };
@@ -82,15 +87,15 @@ async fn admit(node: &Node, papers: &Papers, link: &Link, request: JoinRequest) 
             };
             let state = node.proposer.applied(position, Instant::now() + COMMIT_DEADLINE).await?;
             let certificate = renewal::issue(node, &authority, &fqdn, member, &public_key)?;
-            let told = format!("{name} joined as member {member}");
-            node.events.record(Happening::info("member_joined", told).node(&name));
+            let message = format!("{name} joined as member {member}");
+            node.events.record(Happening::info("member_joined", message).node(&name));
             Ok(JoinAnswer::Member(Box::new(Welcome {
                 member,
                 certificate,
                 found: state.found.clone().ok_or_else(no_quorum)?,
                 members: state.member_list().ok_or_else(no_quorum)?,
                 line: state.ca.line.clone(),
-                ca_keys: if witness { Vec::new() } else { papers.keys(&state.ca.line)? },
+                ca_keys: if witness { Vec::new() } else { identity_files.keys(&state.ca.line)? },
             })))
         }
         (Ask::Pair { peer }, TicketKind::Pair) => {

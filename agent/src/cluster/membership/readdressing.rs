@@ -60,8 +60,8 @@ pub fn not_here(node: &Node) -> Option<String> {
 /// Announces this node's addresses whenever the list has others, until the task is dropped.
 pub async fn run(node: Node) {
     let own = own_addresses(&node);
-    if let Some(told) = not_here(&node) {
-        node.events.record(Happening::info("address_not_here", told).node(&node.name));
+    if let Some(message) = not_here(&node) {
+        node.events.record(Happening::info("address_not_here", message).node(&node.name));
     }
     let mut rhythm = node.rhythm(CHECK_INTERVAL);
     let (mut before, mut refused) = (None, None);
@@ -85,19 +85,19 @@ pub async fn run(node: Node) {
         if answer.is_some() && answer != refused {
             refused = answer;
             if let Some(refusal) = &refused {
-                let told = format!("{} cannot get the address {} in its cluster: {refusal}", node.name, own.control);
-                node.events.record(Happening::critical("address_refused", told).node(&node.name));
+                let message = format!("{} cannot get the address {} in its cluster: {refusal}", node.name, own.control);
+                node.events.record(Happening::critical("address_refused", message).node(&node.name));
             }
         }
     }
 }
 
 fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
-    let told = format!(
+    let message = format!(
         "{} is reached at {} (data {}) from now on; before, it was at {} (data {})",
         node.name, now.control, now.data, before.control, before.data
     );
-    node.events.record(Happening::info("node_readdressed", told).node(&node.name));
+    node.events.record(Happening::info("node_readdressed", message).node(&node.name));
 }
 
 /// Has the owner commit the addresses, whichever node that is; why it refuses them, if it does.

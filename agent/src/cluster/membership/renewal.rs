@@ -20,7 +20,7 @@ use landfall_store::State;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::cluster::membership::enrolment::{Enrolment, Papers};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::{returning, rotation};
 use crate::cluster::owner;
 use crate::decide::renewal;
@@ -48,7 +48,7 @@ const ROTATION_SPREAD_MS: u128 = 500;
 const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Renews the certificate of this node whenever that is due, until the task is dropped.
-pub async fn run(node: Node, papers: Papers) {
+pub async fn run(node: Node, identity_files: IdentityFiles) {
     let mut rhythm = node.rhythm(CHECK_INTERVAL);
     let mut states = node.consensus.watch_state();
     let (mut failing, mut settled) = (false, true);
@@ -62,40 +62,40 @@ pub async fn run(node: Node, papers: Papers) {
             () = sleep(LAPSED_RETRY), if has_lapsed(&node) => {}
         }
         let line = node.state().ca.line.clone();
-        if let Err(refusal) = follow(&node, &papers, &line) {
+        if let Err(refusal) = follow(&node, &identity_files, &line) {
             tracing::warn!(%refusal, "the CAs are not remembered");
         }
         if is_due(&node) {
-            match renew(&node, &papers).await {
+            match renew(&node, &identity_files).await {
                 Ok(until) => {
                     failing = false;
-                    let told = "this node's certificate was renewed; open connections continue".to_owned();
-                    let happening = Happening::info("certificate_renewed", told).with("good_until_ms", &until.0);
+                    let message = "this node's certificate was renewed; open connections continue".to_owned();
+                    let happening = Happening::info("certificate_renewed", message).with("good_until_ms", &until.0);
                     node.events.record(happening.node(&node.name));
                 }
                 Err(refusal) if failing => tracing::debug!(%refusal, "the certificate is still not renewed"),
                 Err(refusal) => {
                     failing = true;
-                    let told = format!("this node's certificate cannot be renewed: {refusal}");
-                    node.events.record(Happening::warning("certificate_not_renewed", told).node(&node.name));
+                    let message = format!("this node's certificate cannot be renewed: {refusal}");
+                    node.events.record(Happening::warning("certificate_not_renewed", message).node(&node.name));
                 }
             }
-        } else if let Err(refusal) = follow_retired(&node, &papers).await {
+        } else if let Err(refusal) = follow_retired(&node, &identity_files).await {
             tracing::debug!(%refusal, "no node says whether this one's CA was retired");
         }
-        settled = say_so(&node, &papers).await;
+        settled = say_so(&node, &identity_files).await;
     }
 }
 
 /// Takes a certificate of the CA that counts now, where this node was off while its own CA was retired. The certificate
 /// that it has looks good here, and nobody else accepts it.
-async fn follow_retired(node: &Node, papers: &Papers) -> Result<(), Refusal> {
+async fn follow_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(), Refusal> {
     if node.since.elapsed() < LEADER_PATIENCE || owner::hears(node) {
         return Ok(());
     }
     let welcome = returning::ask(node).await?;
     match welcome.line.changed > node.cas().changed {
-        true => returning::take_in(node, papers, welcome),
+        true => returning::take_in(node, identity_files, welcome),
         false => Ok(()),
     }
 }
@@ -124,15 +124,15 @@ fn own(node: &Node) -> Option<Vec<u8>> {
     node.calls.endpoint(Alpn::Control).identity().certificate().map(<[u8]>::to_vec)
 }
 
-/// Keeps how the cluster's CAs follow each other: in the papers, for the next start, and in what this node shows. A key
+/// Keeps how the cluster's CAs follow each other: in the identity files, for the next start, and in what this node shows. A key
 /// that was kept for the next CA becomes the CA's key once that alone counts.
-fn follow(node: &Node, papers: &Papers, line: &CaLine) -> Result<(), Refusal> {
-    let Some(enrolment) = papers.enrolment(&node.name)? else { return Ok(()) };
+fn follow(node: &Node, identity_files: &IdentityFiles, line: &CaLine) -> Result<(), Refusal> {
+    let Some(enrolment) = identity_files.enrolment(&node.name)? else { return Ok(()) };
     if line.changed <= enrolment.line.changed {
         return Ok(());
     }
-    papers.promote_next(line.present())?;
-    papers.enrol(&Enrolment { line: line.clone(), ..enrolment.clone() }, &[])?;
+    identity_files.promote_next(line.present())?;
+    identity_files.enrol(&Enrolment { line: line.clone(), ..enrolment.clone() }, &[])?;
     node.know(line.clone());
     let identity = node.calls.endpoint(Alpn::Control).identity();
     show(node, &identity.as_ref().clone().following(line))
@@ -146,7 +146,7 @@ fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
 
 /// Has it committed that this node has a certificate of the new CA, and its key where it may issue. Whether there is
 /// nothing left to do for a rotation.
-async fn say_so(node: &Node, papers: &Papers) -> bool {
+async fn say_so(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // One that has just joined has not yet applied what it was sent.
     let Some(rotation) = &state.ca.rotation else { return !node.cas().rotating };
@@ -155,7 +155,7 @@ async fn say_so(node: &Node, papers: &Papers) -> bool {
     }
     let newest = state.ca.line.newest();
     let issued = own(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
-    let has_key = node.config.witness || papers.authority(newest).is_ok_and(|authority| authority.is_some());
+    let has_key = node.config.witness || identity_files.authority(newest).is_ok_and(|authority| authority.is_some());
     if !issued || !has_key {
         return false;
     }
@@ -187,28 +187,33 @@ pub fn know_the_time(node: &Node) {
     }
 }
 
-async fn renew(node: &Node, papers: &Papers) -> Result<UnixMillis, Refusal> {
+async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis, Refusal> {
     let identity = node.calls.endpoint(Alpn::Control).identity();
     let public_key = identity.key().public_key().to_vec();
     let line = node.cas();
-    let mut authority = papers.authority(line.newest())?;
+    let mut authority = identity_files.authority(line.newest())?;
     if authority.is_none() && has_lapsed(node) {
-        returning::take_in(node, papers, returning::ask(node).await?)?;
+        returning::take_in(node, identity_files, returning::ask(node).await?)?;
         return ends_at(node).ok_or_else(|| mismatched("the issuer"));
     }
     if authority.is_none() && !node.config.witness {
-        authority = rotation::fetch(node, papers).await?;
+        authority = rotation::fetch(node, identity_files).await?;
     }
     let certificate = match (authority, identity.leaf()) {
         (Some(authority), Some(leaf)) => issue(node, &authority, &leaf.fqdn, node.me, &public_key)?,
         _ => ask(node, &public_key).await?,
     };
-    adopt(node, papers, &line, certificate)
+    adopt(node, identity_files, &line, certificate)
 }
 
 /// Keeps `certificate` and shows it from now on; returns until when it is good. Refused where it is not for this
 /// member, or not of the newest CA of `line`.
-fn adopt(node: &Node, papers: &Papers, line: &CaLine, certificate: Vec<u8>) -> Result<UnixMillis, Refusal> {
+fn adopt(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    line: &CaLine,
+    certificate: Vec<u8>,
+) -> Result<UnixMillis, Refusal> {
     let wrong = |why: &str| Refusal::new(Class::Failed, "bad_certificate", format!("the new certificate {why}"));
     let before = node.calls.endpoint(Alpn::Control).identity();
     let identity = Identity::member(Arc::clone(before.key()), &certificate, &line.first)?.following(line);
@@ -217,17 +222,18 @@ fn adopt(node: &Node, papers: &Papers, line: &CaLine, certificate: Vec<u8>) -> R
     }
     let until = trust::expires_at(&certificate, line.newest());
     let until = until.ok_or_else(|| wrong("is not signed by this cluster's newest CA"))?;
-    let enrolment = papers.enrolment(&node.name)?.ok_or_else(|| wrong("is for a node that is no longer a member"))?;
-    papers.enrol(&Enrolment { certificate, line: line.clone(), ..enrolment }, &[])?;
+    let enrolment =
+        identity_files.enrolment(&node.name)?.ok_or_else(|| wrong("is for a node that is no longer a member"))?;
+    identity_files.enrol(&Enrolment { certificate, line: line.clone(), ..enrolment }, &[])?;
     show(node, &identity)?;
     Ok(until)
 }
 
 /// Goes on with what `welcome` brings to a member whose own certificate counts no longer.
-pub fn come_back(node: &Node, papers: &Papers, welcome: Welcome) -> Result<(), Refusal> {
+pub fn come_back(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
     let Welcome { certificate, line, ca_keys, .. } = welcome;
-    papers.take_keys(&ca_keys)?;
-    adopt(node, papers, &line, certificate)?;
+    identity_files.take_keys(&ca_keys)?;
+    adopt(node, identity_files, &line, certificate)?;
     node.know(line);
     Ok(())
 }
@@ -273,13 +279,13 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Issues a certificate for `member`, which asks over a connection that its old one has proven.
-pub fn answer(node: &Node, papers: &Papers, member: &Member, public_key: &[u8]) -> ControlAnswer {
+pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, public_key: &[u8]) -> ControlAnswer {
     let issued = || {
         if certificate::fingerprint(public_key) != member.key {
             return Err(Refusal::new(Class::Refused, "other_key", "this is not the key with which the member joined")
                 .field("public_key"));
         }
-        let authority = papers.authority(node.state().ca.line.newest())?;
+        let authority = identity_files.authority(node.state().ca.line.newest())?;
         let authority = authority
             .ok_or_else(|| Refusal::new(Class::Refused, "no_authority", "this node does not have the CA's key"))?;
         issue(node, &authority, &member.fqdn, member.id, public_key)

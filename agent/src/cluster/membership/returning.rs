@@ -19,7 +19,7 @@ use landfall_proto::trust::TrustView;
 use landfall_proto::{Class, Refusal};
 
 use crate::cluster::membership::believing::own_trust;
-use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::{join, readdressing, renewal};
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -27,10 +27,15 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
 
 /// Answers a node that has proven to have `key`.
-pub async fn answer(node: &Node, papers: &Papers, key: &Fingerprint, ask: Ask) -> Result<JoinAnswer, Refusal> {
+pub async fn answer(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    key: &Fingerprint,
+    ask: Ask,
+) -> Result<JoinAnswer, Refusal> {
     match ask {
         Ask::Member { public_key, control, data, .. } if certificate::fingerprint(&public_key) == *key => {
-            let welcome = readmit(node, papers, key, &public_key, NodeAddresses { control, data })?;
+            let welcome = readmit(node, identity_files, key, &public_key, NodeAddresses { control, data })?;
             Ok(JoinAnswer::Member(Box::new(welcome)))
         }
         Ask::Member { .. } => Err(unlisted()),
@@ -42,7 +47,7 @@ pub async fn answer(node: &Node, papers: &Papers, key: &Fingerprint, ask: Ask) -
 /// may not have applied a newer one.
 fn readmit(
     node: &Node,
-    papers: &Papers,
+    identity_files: &IdentityFiles,
     key: &Fingerprint,
     public_key: &[u8],
     at: NodeAddresses,
@@ -54,10 +59,10 @@ fn readmit(
         let remedy = "give the address of another member";
         return Err(Refusal::invalid("address", &format!("{} of {} itself", at.control, node.name), remedy));
     }
-    let enrolment = papers.enrolment(&node.name)?.ok_or_else(no_quorum)?;
+    let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum)?;
     readdressing::redirect(node, member, at);
     let line = node.cas();
-    let certificate = match papers.authority(line.newest())? {
+    let certificate = match identity_files.authority(line.newest())? {
         Some(authority) => renewal::issue(node, &authority, &member.fqdn, member.id, public_key)?,
         // A witness issues none: the caller keeps its own.
         None => Vec::new(),
@@ -120,8 +125,8 @@ pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
 }
 
 /// Goes on with what `welcome` brings; refused where that is another member's.
-pub fn take_in(node: &Node, papers: &Papers, welcome: Welcome) -> Result<(), Refusal> {
-    let enrolment = papers.enrolment(&node.name)?.ok_or_else(no_quorum)?;
+pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
+    let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum)?;
     if welcome.member != enrolment.member || welcome.found != enrolment.found {
         let message =
             format!("the token belongs to another cluster: this node is a member of {}", enrolment.found.cluster);
@@ -132,7 +137,7 @@ pub fn take_in(node: &Node, papers: &Papers, welcome: Welcome) -> Result<(), Ref
     }
     let members = welcome.members.members.clone();
     if !welcome.certificate.is_empty() {
-        renewal::come_back(node, papers, welcome)?;
+        renewal::come_back(node, identity_files, welcome)?;
     }
     // The state that this node has applied may be older than what it received.
     let view = node.trust.view();

@@ -28,16 +28,16 @@ const ROUNDS_PER_LEASE: u32 = 8;
 /// Keeps this node out for good, and says so once.
 fn shut(node: &Node, loss: Loss) {
     if node.gate.shut(loss) {
-        let told = rollback::told(&node.name, &loss);
-        tracing::error!("{told}");
-        node.events.record(Happening::critical(ROLLED_BACK, told).node(&node.name));
+        let message = rollback::told(&node.name, &loss);
+        tracing::error!("{message}");
+        node.events.record(Happening::critical(ROLLED_BACK, message).node(&node.name));
     }
 }
 
 /// Asks until it is known whether this node has everything that the others remember of it; `listed` are the members
 /// that it had applied last.
 pub async fn ask_after_start(node: Node, listed: MemberList) {
-    if !node.gate.asks() {
+    if !node.gate.awaits_log_check() {
         return;
     }
     let (lease, begun) = (node.owner.lease(), node.outside.clock.now());

@@ -18,7 +18,7 @@ use landfall_proto::model::{Command, Member, Succession};
 use landfall_proto::{Class, Refusal, succession};
 use landfall_store::State;
 
-use crate::cluster::membership::enrolment::Papers;
+use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::rotation::{self as decided, Step};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
@@ -32,15 +32,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Begins a rotation, at the owner, or says which nodes would not get the new CA's key.
-pub async fn begin(node: &Node, papers: &Papers, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
+pub async fn begin(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    dry_run: bool,
+) -> Result<(Vec<NodeName>, Position), Refusal> {
     // One at a time: given two keys at the same time, a node would keep the wrong one.
-    let _one = papers.rotating().lock().await;
+    let _one = identity_files.rotating().lock().await;
     let term = node.owner.acting().ok_or_else(no_quorum)?;
     let state = node.state();
     if let Some(refusal) = state.rotation_under_way() {
         return Err(refusal);
     }
-    let present = papers.authority(state.ca.line.newest())?.ok_or_else(|| {
+    let present = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
         Refusal::new(Class::Refused, "no_authority", "the owner does not have the CA's key")
             .field("node")
             .remedy("move the CAP to another node that hosts VMs: `landfall broker move NODE`")
@@ -55,14 +59,14 @@ pub async fn begin(node: &Node, papers: &Papers, dry_run: bool) -> Result<(Vec<N
     let next = Authority::found(present.cap(), outside.random.as_ref(), &clock)?;
     let step = present.warrant(&next, state.applied, outside.random.as_ref(), &clock)?;
     let key = CaKey(next.pkcs8().to_vec());
-    papers.promote_next(state.ca.line.present())?;
-    papers.retain_next(&key)?;
+    identity_files.promote_next(state.ca.line.present())?;
+    identity_files.retain_next(&key)?;
     let request = ControlRequest::KeepCa { term, step: Box::new(step.clone()), key };
     let missed = ask_all(node, &state, &issuers, &request).await;
     decided::check_issuers(issuers.len() + 1, &missed)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
-    let told = format!("the CA {} starts to replace {}", next.fingerprint(), present.fingerprint());
-    node.events.record(Happening::info("ca_rotation_begun", told).with("ca", &next.fingerprint()));
+    let message = format!("the CA {} starts to replace {}", next.fingerprint(), present.fingerprint());
+    node.events.record(Happening::info("ca_rotation_begun", message).with("ca", &next.fingerprint()));
     Ok((missed, position))
 }
 
@@ -91,7 +95,7 @@ async fn ask_all(node: &Node, state: &State, members: &[Member], request: &Contr
 /// Keeps the key of the CA that is about to follow, where `from` owns the CAP under a term that is not over.
 pub fn retain_key(
     node: &Node,
-    papers: &Papers,
+    identity_files: &IdentityFiles,
     from: MemberId,
     term: Term,
     step: &Succession,
@@ -110,17 +114,18 @@ pub fn retain_key(
         succession::verify(state.ca.line.newest(), step, cap, now)
             .map_err(|unfit| Refusal::new(Class::Refused, "ca_not_followed", unfit.to_string()).field("ca"))?;
         Authority::from_parts(&key.0, &step.ca)?;
-        papers.promote_next(state.ca.line.present())?;
-        papers.retain_next(key)
+        identity_files.promote_next(state.ca.line.present())?;
+        identity_files.retain_next(key)
     };
     kept().map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
 /// Gives the key of a CA that counts to another node that hosts VMs.
-pub fn give_key(node: &Node, papers: &Papers, ca: &Fingerprint) -> ControlAnswer {
+pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
     let state = node.state();
     let certificate = state.ca.line.trusted().into_iter().find(|one| ca_fingerprint(one) == *ca);
-    let authority = certificate.map(|certificate| papers.authority(&certificate)).transpose().map(Option::flatten);
+    let authority =
+        certificate.map(|certificate| identity_files.authority(&certificate)).transpose().map(Option::flatten);
     match authority {
         Ok(Some(authority)) => ControlAnswer::CaKey(CaKey(authority.pkcs8().to_vec())),
         Ok(None) => {
@@ -132,7 +137,7 @@ pub fn give_key(node: &Node, papers: &Papers, ca: &Fingerprint) -> ControlAnswer
 }
 
 /// Gets the key of the newest CA from another issuer, and keeps it; the CA, where one of them has it.
-pub async fn fetch(node: &Node, papers: &Papers) -> Result<Option<Authority>, Refusal> {
+pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
     let (state, line) = (node.state(), node.cas());
     let request = ControlRequest::AskCa(ca_fingerprint(line.newest()));
     for member in issuers(&state, node.me) {
@@ -142,9 +147,9 @@ pub async fn fetch(node: &Node, papers: &Papers) -> Result<Option<Authority>, Re
             && NodeKey::from_pkcs8(&key.0).is_ok()
             && let Ok(authority) = Authority::from_parts(&key.0, line.newest())
         {
-            papers.promote_next(line.present())?;
-            papers.retain_next(&key)?;
-            papers.promote_next(line.present())?;
+            identity_files.promote_next(line.present())?;
+            identity_files.retain_next(&key)?;
+            identity_files.promote_next(line.present())?;
             return Ok(Some(authority));
         }
     }
@@ -180,8 +185,8 @@ pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Positio
     let happening = match names.is_empty() {
         true => Happening::info("ca_rotated", format!("only the CA {ca} is valid from now on")),
         false => {
-            let told = format!("only the CA {ca} is valid from now on; {} did not switch to it", names.join(", "));
-            Happening::warning("ca_rotated", told)
+            let message = format!("only the CA {ca} is valid from now on; {} did not switch to it", names.join(", "));
+            Happening::warning("ca_rotated", message)
         }
     };
     node.events.record(happening.with("ca", &ca));

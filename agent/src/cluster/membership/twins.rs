@@ -38,8 +38,8 @@ pub async fn watch_over(node: Node, standing: watch::Sender<Vec<Twin>>) {
         before = counted;
         for twin in twins.check(&heard, node.outside.clock.now()) {
             let Twin { who, addresses } = &twin;
-            let told = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
-            node.events.record(Happening::critical(TWICE, told).with("peer", who).with("at", &addresses.join(",")));
+            let message = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
+            node.events.record(Happening::critical(TWICE, message).with("peer", who).with("at", &addresses.join(",")));
         }
         let fresh: Vec<Twin> = twins.standing().cloned().collect();
         standing.send_if_modified(|standing| {

@@ -36,7 +36,7 @@ const ACTS_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A hand-over that has come about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HandedOver {
+pub struct OwnerChanged {
     /// Who owns the CAP now.
     pub owner: MemberId,
     /// Its term.
@@ -47,10 +47,10 @@ pub struct HandedOver {
 
 /// Hands the CAP, which this node owns, to `to`, or to whichever node is best; refused, with nothing changed, where an
 /// operator should not give it to that node.
-pub async fn order(node: &Node, to: Option<MemberId>) -> Result<HandedOver, Refusal> {
+pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
     let own = node.owner.acting().ok_or_else(no_quorum)?;
     if to == Some(node.me) {
-        return Ok(HandedOver { owner: node.me, term: own, gap: Duration::ZERO });
+        return Ok(OwnerChanged { owner: node.me, term: own, gap: Duration::ZERO });
     }
     let heirs = heirs(node);
     let heir = match to {
@@ -67,7 +67,7 @@ pub async fn order(node: &Node, to: Option<MemberId>) -> Result<HandedOver, Refu
 
 /// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, where that one cannot own
 /// it.
-pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<HandedOver, Refusal> {
+pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChanged, Refusal> {
     succession::check_able(heir)?;
     let to = heir.member;
     if !heir.votes {
@@ -86,10 +86,11 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<HandedOver
             .field("node")
             .remedy("try again, or name another node; `landfall node list` shows their states"));
     }
-    let told =
+    let message =
         format!("{} owns the CAP now: no node acted as the owner for at most {} ms", name(owner), gap.as_millis());
-    node.events.record(Happening::info("cap_handed_over", told).with("term", &term).with("gap_ms", &gap.as_millis()));
-    Ok(HandedOver { owner, term, gap })
+    node.events
+        .record(Happening::info("cap_handed_over", message).with("term", &term).with("gap_ms", &gap.as_millis()));
+    Ok(OwnerChanged { owner, term, gap })
 }
 
 /// When `owner` is known to act under `term`, or as late as it is waited for.

@@ -79,8 +79,8 @@ async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap
             {
                 node.tasks.spawn(peers::announce_holder(node.clone(), vm, new));
             }
-            let told = format!("{from} is drained: the replica of {name} moves to {to}");
-            node.events.record(Happening::info("replica_drained", told).vm(vm).node(&to));
+            let message = format!("{from} is drained: the replica of {name} moves to {to}");
+            node.events.record(Happening::info("replica_drained", message).vm(vm).node(&to));
         }
         Ok((Err(refusal), _)) | Err(refusal) => tracing::info!(%vm, %refusal, "a drained node's replica stays for now"),
     }

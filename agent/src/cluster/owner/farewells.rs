@@ -51,25 +51,25 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
         answer = broker.remove(vm, DEADLINE) => answer.map(drop),
         _ = states.wait_for(|state| state.farewells.get(&key) != Some(farewell)) => return PeerNotice::Ended,
     };
-    let told = record_answer(node, vm, cap, farewell.at, &answer).await;
-    let event = match (told, &answer) {
+    let notice = record_answer(node, vm, cap, farewell.at, &answer).await;
+    let event = match (notice, &answer) {
         (PeerNotice::Ended, _) => {
-            let told =
+            let message =
                 format!("{cap} was notified that {} is no longer replicated, and has ended its side", farewell.name);
-            Happening::info("replica_ended", told)
+            Happening::info("replica_ended", message)
         }
         (PeerNotice::Kept, Err(refusal)) => {
-            let told =
+            let message =
                 format!("{} is no longer replicated, but {cap} keeps what it has of it: {refusal}", farewell.name);
-            Happening::warning(REPLICA_LEFT, told)
+            Happening::warning(REPLICA_LEFT, message)
         }
         _ => {
             tracing::debug!(%vm, %cap, ?answer, "the other cluster is not notified yet of an ended replication");
-            return told;
+            return notice;
         }
     };
     node.events.record(event.vm(vm).with("cap", cap));
-    told
+    notice
 }
 
 /// Commits what `answer` to the wish to end the replica means, of the end that was committed `at`: what need not be
@@ -81,12 +81,12 @@ pub async fn record_answer(
     at: Position,
     answer: &Result<(), Refusal>,
 ) -> PeerNotice {
-    let told = farewell::notice(answer);
+    let notice = farewell::notice(answer);
     let ended = Command::HalfEnded { vm, cap: cap.clone(), at };
-    if told != PeerNotice::Again
+    if notice != PeerNotice::Again
         && let Err(refusal) = node.proposer.commit(ended).await
     {
         tracing::debug!(%vm, %cap, %refusal, "that a replication has ended there is not committed");
     }
-    told
+    notice
 }

@@ -35,7 +35,7 @@ pub async fn watch_over(node: Node) {
         let held = flapping.quarantined();
         if held != before {
             let wall = node.outside.clock.wall();
-            node.quarantines.hold(held.iter().map(|(id, one)| (*id, told(*id, one, now, wall))).collect());
+            node.quarantines.hold(held.iter().map(|(id, one)| (*id, report_of(*id, one, now, wall))).collect());
             before = held;
         }
         for change in changes {
@@ -44,7 +44,7 @@ pub async fn watch_over(node: Node) {
     }
 }
 
-fn told(member: MemberId, held: &Quarantine, now: Time, wall: UnixMillis) -> Quarantined {
+fn report_of(member: MemberId, held: &Quarantine, now: Time, wall: UnixMillis) -> Quarantined {
     let left = |until: Time| u64::try_from(until.since(now).as_millis()).unwrap_or(u64::MAX);
     let until = held.until.map(|until| UnixMillis(wall.0.saturating_add(left(until))));
     Quarantined { member, losses: held.losses, steady_seconds: held.needs.as_secs(), until }
@@ -70,8 +70,8 @@ fn tell(node: &Node, change: Change) {
 pub fn known(node: &Node) -> Vec<(NodeName, Quarantined)> {
     let state = node.state();
     let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };
-    let told = match owner == node.me {
-        true => node.quarantines.told(node.owner.acting().is_some()),
+    let reported = match owner == node.me {
+        true => node.quarantines.reported(node.owner.acting().is_some()),
         false => {
             let view = node.view.borrow();
             let seen = view.get(&owner).filter(|seen| seen.live);
@@ -79,5 +79,5 @@ pub fn known(node: &Node) -> Vec<(NodeName, Quarantined)> {
         }
     };
     let named = |held: Quarantined| Some((state.members.get(&held.member)?.node.clone(), held));
-    told.into_iter().filter_map(named).collect()
+    reported.into_iter().filter_map(named).collect()
 }

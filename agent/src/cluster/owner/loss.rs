@@ -143,8 +143,8 @@ fn publish(node: &Node, state: &State, watch: &Watch, down: &watch::Sender<DownS
     down.send_if_modified(|down| {
         for member in fresh.keys().filter(|member| !down.contains_key(member)) {
             if let Some(member) = state.members.get(member) {
-                let told = format!("{} is considered lost: no node reaches it", member.node);
-                node.events.record(Happening::critical("node_down", told).node(&member.node));
+                let message = format!("{} is considered lost: no node reaches it", member.node);
+                node.events.record(Happening::critical("node_down", message).node(&member.node));
             }
         }
         let changed = *down != fresh;
@@ -216,14 +216,14 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
             };
             let Some(replica) = state.replicas.get(&vm) else { return };
             let Ok(at) = assignment::location(&state, replica) else { return };
-            let told = match rehome {
+            let message = match rehome {
                 Rehome::Assign(_) => format!("the replica of {} is taken over by {}", replica.vm.name, at.node),
                 Rehome::Seed { .. } => format!(
                     "no node with a copy of the replica of {} answers: {} is filled from the primary",
                     replica.vm.name, at.node
                 ),
             };
-            node.events.record(Happening::warning("replica_rehomed", told).vm(vm).node(&at.node));
+            node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&at.node));
             if !node.config.testing.drop_moved_notices {
                 // Beside this loop: one that waits for a silent peer would be late, and then accuse no one.
                 let (node, primary) = (node.clone(), replica.primary.clone());

@@ -13,6 +13,6 @@ mod standing;
 mod without_address;
 
 pub use address::hold_address;
-pub use change::{HandedOver, give, heirs, order};
+pub use change::{OwnerChanged, give, heirs, order};
 pub use standing::{hears, stand_when_due};
 pub use without_address::could_hold;

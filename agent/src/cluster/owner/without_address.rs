@@ -45,8 +45,8 @@ pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node
             && let able = who_could(&node).await
             && let Some(heir) = succession::best(&able)
         {
-            let told = format!("{} gives up the CAP, because it cannot hold its address: {fault}", node.name);
-            node.events.record(Happening::critical("cap_given_up", told).node(&node.name));
+            let message = format!("{} gives up the CAP, because it cannot hold its address: {fault}", node.name);
+            node.events.record(Happening::critical("cap_given_up", message).node(&node.name));
             if let Err(refusal) = owner::give(&node, heir, &able).await {
                 tracing::warn!(%refusal, "the CAP is not handed over");
             }

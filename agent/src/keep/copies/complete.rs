@@ -114,8 +114,8 @@ impl Receiver {
         let state = self.node.state();
         let (Some(replica), Some(lost)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
         let why = why.map_or_else(|| "it was not asked".to_owned(), |refusal| refusal.message.clone());
-        let told = format!("{} falls behind with its copy of {}: {why}", lost.node, replica.vm.name);
-        self.node.events.record(Happening::warning("copy_lost", told).vm(vm).node(&lost.node));
+        let message = format!("{} falls behind with its copy of {}: {why}", lost.node, replica.vm.name);
+        self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&lost.node));
         Ok(())
     }
 
@@ -161,8 +161,8 @@ impl Receiver {
                 if failed.contains_key(&vm) {
                     continue;
                 }
-                let told = !self.pending.take_untold(vm);
-                if told && settled.get(&vm) == Some(&now) {
+                let is_notified = !self.pending.take_untold(vm);
+                if is_notified && settled.get(&vm) == Some(&now) {
                     continue;
                 }
                 match self.reconcile_one(replica).await {

@@ -8,7 +8,7 @@
 //! |
 //! | `keep` | every other node that has a copy: stages, and applies at the holder's word |
 //!
-//! A node that copies a replica to join its in-sync set does so in `handover`. From before it is proposed for the set
+//! A node that copies a replica to join its in-sync set does so in `transfer`. From before it is proposed for the set
 //! the holder waits for it like for a member ([`Pending`]), until the answer to that very proposal is there.
 //!
 //! The line between the sites carries each change set once, since the holder passes it on. A replica that is failed

@@ -83,8 +83,8 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, step: Step, pa
     }
     let event = match step {
         Step::Copy(_) => {
-            let told = format!("{node_name} receives another copy of the replica of {name}");
-            Happening::info("copy_begun", told).with("passed_over", &placement::told(passed_over))
+            let message = format!("{node_name} receives another copy of the replica of {name}");
+            Happening::info("copy_begun", message).with("passed_over", &placement::told(passed_over))
         }
         Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} no longer copies the replica of {name}")),
         Step::Leave(_) => Happening::warning("copy_left", format!("{node_name} no longer has a copy of {name}")),

@@ -355,8 +355,8 @@ impl Receiver {
     /// Tells of a session's first content, once a session: from now on the replica comes nearer to its primary again.
     fn tell_receiving(&self, admitted: &Admitted) {
         let Admitted { vm, epochs, primary, .. } = admitted;
-        let told = format!("{} receives the replica of {vm} from {primary}", self.node.name);
-        let event = Happening::info("replica_receiving", told).vm(*vm).node(&self.node.name);
+        let message = format!("{} receives the replica of {vm} from {primary}", self.node.name);
+        let event = Happening::info("replica_receiving", message).vm(*vm).node(&self.node.name);
         self.node.events.record(event.with("epoch", &epochs.assignment));
     }
 

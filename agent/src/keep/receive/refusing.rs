@@ -12,8 +12,8 @@ use crate::node::assignment;
 
 impl Receiver {
     pub(super) fn tell_refused(&self, primary: &Fqdn, vm: VmId, refusal: &Refusal) {
-        let told = Refusal { message: format!("data of {vm}: {}", refusal.message), ..refusal.clone() };
-        self.node.events.turn_away("session_refused", primary.as_str(), &told);
+        let logged = Refusal { message: format!("data of {vm}: {}", refusal.message), ..refusal.clone() };
+        self.node.events.turn_away("session_refused", primary.as_str(), &logged);
     }
 
     /// A refusal as the sender should take it: one for being at the wrong place says where the right one is.

@@ -108,13 +108,13 @@ async fn discard(
     let bytes = blocking(move || remove(&aside)).await?;
     let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
     let hours = leftover::GRACE.as_secs() / 3600;
-    let told = format!(
+    let message = format!(
         "the files of {} that were left on this node were removed ({points} points, {bytes} bytes): {holder} has been \
          its holder since assignment {}, these files were of assignment {epoch}, and nothing has changed for {hours} \
          hours",
         replica.vm.name, replica.epoch
     );
-    let event = Happening::info("replica_files_removed", told).vm(vm).node(&node.name).with("bytes", &bytes);
+    let event = Happening::info("replica_files_removed", message).vm(vm).node(&node.name).with("bytes", &bytes);
     node.events.record(event.with("points", &points).with("epoch", &epoch).with("holder", &holder));
     Ok(true)
 }

@@ -201,20 +201,20 @@ impl Replicas {
         if mended.leaves == 0 {
             return Ok((None, damage));
         }
-        let told = self.tell_mended(replica, &mended, &damage);
+        let message = self.tell_mended(replica, &mended, &damage);
         let (guard, entry) = (self.store(replica).await?.lock_owned().await, point.clone());
         let left = blocking(move || guard.left_of(&entry, damage)).await?;
-        Ok((Some(told), left))
+        Ok((Some(message), left))
     }
 
     fn tell_mended(&self, replica: &Replica, mended: &Mended, damage: &[Damage]) -> String {
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
         let from: Vec<&str> = mended.from.iter().map(NodeName::as_str).collect();
-        let told = format!("{}, from the copy on {}", ranges.join("; "), from.join(", "));
-        let event = format!("the replica of {} was repaired here: {told}", replica.vm.name);
+        let message = format!("{}, from the copy on {}", ranges.join("; "), from.join(", "));
+        let event = format!("the replica of {} was repaired here: {message}", replica.vm.name);
         let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node().name);
         self.node().events.record(event.with("leaves", &mended.leaves).with("from", &from.join(",")));
-        told
+        message
     }
 
     /// Tries again to repair what stayed damaged: the other copy could not be reached, or somebody read the files.

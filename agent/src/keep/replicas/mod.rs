@@ -158,8 +158,8 @@ impl Replicas {
         let before = lock(&self.shut).insert(vm, (now, refusal.clone()));
         if before.is_none_or(|(_, before)| before != *refusal) {
             tracing::warn!(%vm, %refusal, "replica not opened");
-            let told = format!("the replica of {vm} cannot be opened here: {}", refusal.message);
-            self.node.events.record(Happening::warning("replica_not_opened", told).vm(vm).node(&self.node.name));
+            let message = format!("the replica of {vm} cannot be opened here: {}", refusal.message);
+            self.node.events.record(Happening::warning("replica_not_opened", message).vm(vm).node(&self.node.name));
         }
     }
 

@@ -122,11 +122,11 @@ impl Replicas {
             return Ok(Proven { at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
-        let told = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
-        let event = format!("the replica of {} is damaged here: {told}", replica.vm.name);
+        let message = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
+        let event = format!("the replica of {} is damaged here: {message}", replica.vm.name);
         let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
         self.node().events.record(event.with("points", &points.join(",")));
-        Ok(Proven { at, damage: Some(told), repaired })
+        Ok(Proven { at, damage: Some(message), repaired })
     }
 }
 

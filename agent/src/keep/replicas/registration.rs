@@ -144,8 +144,8 @@ impl Replicas {
         // later, or placed elsewhere and unregistered here.
         let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
         tokio::try_join!(there, service.register(&registration))?;
-        let told = format!("the replica of {} is registered here, but cannot be started", replica.vm.name);
-        self.node.events.record(Happening::info("replica_registered", told).vm(replica.vm.id).node(&self.node.name));
+        let message = format!("the replica of {} is registered here, but cannot be started", replica.vm.name);
+        self.node.events.record(Happening::info("replica_registered", message).vm(replica.vm.id).node(&self.node.name));
         Ok(())
     }
 
@@ -153,10 +153,10 @@ impl Replicas {
     async fn unregister(&self, service: &dyn landfall_vm::service::VmService, vm: VmId) -> bool {
         match timeout(REGISTER_DEADLINE, service.unregister(vm)).await {
             Ok(Ok(())) => {
-                let told =
+                let message =
                     "a replica that no longer belongs to this node is unregistered; its files stay for at least a day"
                         .to_owned();
-                self.node.events.record(Happening::info("replica_unregistered", told).vm(vm).node(&self.node.name));
+                self.node.events.record(Happening::info("replica_unregistered", message).vm(vm).node(&self.node.name));
                 return true;
             }
             Ok(Err(refusal)) => tracing::warn!(%vm, %refusal, "replica not unregistered"),

@@ -155,13 +155,13 @@ impl Given<'_> {
         }
         let (node, pending, command) = (self.node.clone(), self.pending.clone(), self.admission(replica));
         // Beside the session, which may break off: the answer is waited for all the same.
-        let (tell, told) = oneshot::channel();
+        let (tell, outcome) = oneshot::channel();
         self.node.tasks.spawn(async move {
             let answer = commit_until_answered(&node, vm, command).await;
             pending.resolve(vm, to);
             drop(tell.send(answer.map(drop)));
         });
-        told.await.unwrap_or_else(|_| Err(Refusal::new(Class::Failed, "ended", "this node is no longer a member")))
+        outcome.await.unwrap_or_else(|_| Err(Refusal::new(Class::Failed, "ended", "this node is no longer a member")))
     }
 
     async fn commit_until_answered(&self, command: Command) -> Result<Outcome, Refusal> {

@@ -148,7 +148,7 @@ async fn give_up(node: &Node, replica: &Replica, purpose: Purpose, refusal: &Ref
         Purpose::Join => (Command::Leave { vm, epoch, member: node.me }, "copy_given_up", "copy"),
     };
     if node.proposer.commit(command).await.is_ok() {
-        let told = format!("the {what} of {name} to this node was given up: {refusal}");
-        node.events.record(Happening::warning(kind, told).vm(vm).node(&node.name));
+        let message = format!("the {what} of {name} to this node was given up: {refusal}");
+        node.events.record(Happening::warning(kind, message).vm(vm).node(&node.name));
     }
 }

@@ -80,16 +80,16 @@ impl Copying<'_> {
             Err(broken) if broken.class == Class::Unreachable => self.became(broken).await,
             answer => answer,
         };
-        let told = match (answer?, self.purpose) {
+        let event = match (answer?, self.purpose) {
             (CopyAnswer::Handed(epoch), Purpose::Hold) => {
                 // Until this node has applied it, it would take the replica for one that is still to be taken over.
                 let applied = node.proposer.applied(epoch.0, Instant::now() + STALL).await;
                 open_early(node, replicas, vm, applied.ok());
-                let told = format!(
+                let message = format!(
                     "this node receives {} now: {bytes} bytes were copied from its former holder",
                     replica.vm.name
                 );
-                Happening::info("replica_moved", told).with("epoch", &epoch)
+                Happening::info("replica_moved", message).with("epoch", &epoch)
             }
             (CopyAnswer::Admitted, Purpose::Join) => {
                 let mut states = node.consensus.watch_state();
@@ -97,17 +97,17 @@ impl Copying<'_> {
                     state.replicas.get(&vm).is_none_or(|replica| !Purpose::Join.wants(replica, node.me))
                 });
                 drop(timeout(STALL, joined).await);
-                let told = format!(
+                let message = format!(
                     "this node has a copy of {} now: {bytes} bytes were copied from its holder",
                     replica.vm.name
                 );
-                Happening::info("copy_joined", told)
+                Happening::info("copy_joined", message)
             }
             (other, _) => return Err(unexpected(other)),
         };
         let now = node.outside.clock.now();
         self.tell_damaged(&damaged);
-        let event = told.vm(vm).node(&node.name).with("bytes", &bytes).with("took_ms", &now.since(began).as_millis());
+        let event = event.vm(vm).node(&node.name).with("bytes", &bytes).with("took_ms", &now.since(began).as_millis());
         node.events.record(event.with("frozen_ms", &now.since(froze).as_millis()));
         Ok(())
     }
@@ -215,9 +215,9 @@ impl Copying<'_> {
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
         let points = points.join(", ");
-        let told =
+        let message =
             format!("the replica of {} was copied to this node with damaged points: {points}", self.replica.vm.name);
-        let event = Happening::critical("point_damaged", told).vm(self.replica.vm.id).node(&self.node.name);
+        let event = Happening::critical("point_damaged", message).vm(self.replica.vm.id).node(&self.node.name);
         self.node.events.record(event.with("points", &points));
     }
 }

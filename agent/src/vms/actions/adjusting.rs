@@ -3,7 +3,7 @@
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
-use super::pausing::{sent_from_here, told};
+use super::pausing::{record_event, sent_from_here};
 use crate::vms::parts::Parts;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
@@ -29,6 +29,6 @@ pub async fn set(control: &Parts, vm: &VmSelector, request: VmSet) -> Result<VmD
     let recovery_points = recovery_points.map(|points| points.get());
     let command = Command::Adjust { vm: id, frequency: frequency_seconds, recovery_points, limit };
     control.node.proposer.commit(command).await?;
-    told(control, id, "replication_changed", "has new replication options");
+    record_event(control, id, "replication_changed", "has new replication options");
     show(control, &id.into()).await
 }

@@ -87,8 +87,8 @@ async fn carry_out(control: &Parts, id: VmId, request: FailoverRequest) -> Resul
     }
     let command = Command::Failover { vm: id, step: Box::new(step.clone()) };
     control.node.proposer.commit(command).await?;
-    let told = format!("{}: {}", prepared.plan.name, said(request.action));
-    control.node.events.record(Happening::info("failover", told).vm(id).node(&control.node.name));
+    let message = format!("{}: {}", prepared.plan.name, said(request.action));
+    control.node.events.record(Happening::info("failover", message).vm(id).node(&control.node.name));
     if let Some(wait) = request.wait_seconds {
         effect::wait(control, id, &step, wait).await?;
     }
@@ -272,7 +272,7 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.command.clone_from(&replica.vm.launch.command);
     describe(replica, request.action, &mut prepared.plan);
-    let (steps, warnings) = network::told(state, replica);
+    let (steps, warnings) = network::steps_and_warnings(state, replica);
     prepared.plan.steps.splice(1..1, steps);
     prepared.plan.warnings.extend(warnings);
     prepared.blockers.extend(at_rest(state, replica, request.action));
@@ -326,8 +326,8 @@ fn judge(replica: &Replica, point: &Point, request: &FailoverRequest, prepared: 
         return;
     }
     if request.skip_verify {
-        let told = "the point is unverified: it has not been read back since it was made";
-        prepared.plan.warnings.push(told.to_owned());
+        let message = "the point is unverified: it has not been read back since it was made";
+        prepared.plan.warnings.push(message.to_owned());
     } else {
         prepared.plan.steps.insert(0, "read the point back and compare it with its hashes".to_owned());
         prepared.to_prove = Some(replica.holder);
@@ -358,8 +358,8 @@ fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) 
         plan.steps.push("start the VM; the replica stays on its node".to_owned());
     }
     if replica.vm.launch.command.is_empty() {
-        let told = "the VM has no start command: its images are made, and you must start it yourself";
-        plan.warnings.push(told.to_owned());
+        let message = "the VM has no start command: its images are made, and you must start it yourself";
+        plan.warnings.push(message.to_owned());
     }
     plan.warnings.extend(naming::note(&replica.vm.launch));
 }

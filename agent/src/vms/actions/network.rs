@@ -27,8 +27,8 @@ pub async fn show(node: &Node, vm: &VmSelector) -> Result<NetworkStatus, Refusal
 pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
     let NetworkSet { adapter, addresses, gateways, dns } = request;
     let addresses = Addresses { addresses, gateways, dns };
-    let told = format!("adapter {} gets failover addresses", quoted(&adapter));
-    change(node, vm, told, |state, vm| {
+    let message = format!("adapter {} gets failover addresses", quoted(&adapter));
+    change(node, vm, message, |state, vm| {
         let adapter = meant(state, vm, adapter);
         NetworkChange::Set { vm, adapter, addresses }
     })
@@ -39,8 +39,8 @@ pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<Ne
 pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
     let NetworkClear { adapter, families } = request;
     let families = if families.is_empty() { Family::BOTH.to_vec() } else { families };
-    let told = format!("failover addresses of adapter {} are cleared", quoted(&adapter));
-    change(node, vm, told, |state, vm| {
+    let message = format!("failover addresses of adapter {} are cleared", quoted(&adapter));
+    change(node, vm, message, |state, vm| {
         let adapter = meant(state, vm, adapter);
         NetworkChange::Clear { vm, adapter, families }
     })
@@ -69,13 +69,13 @@ fn digits_of(address: &str) -> Option<String> {
 async fn change(
     node: &Node,
     vm: &VmSelector,
-    told: String,
+    message: String,
     change: impl FnOnce(&State, VmId) -> NetworkChange,
 ) -> Result<NetworkStatus, Refusal> {
     let id = resolve(node, vm).await?;
     let change = change(&node.state(), id);
     node.proposer.commit(Command::Network(Box::new(change))).await?;
-    node.events.record(Happening::info("network_changed", told).vm(id).node(&node.name));
+    node.events.record(Happening::info("network_changed", message).vm(id).node(&node.name));
     status(&node.state(), id)
 }
 
@@ -123,8 +123,9 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
         Origin::Setting => (AddressSource::Setting, "set in this cluster for this adapter".to_owned()),
         Origin::Rule((from, to)) => (AddressSource::Rule, format!("a rule maps {from} of {peer} to {to}")),
         Origin::Home if role == VmRole::Primary => {
-            let told = format!("the addresses that it has here at a failover, unless a rule for {peer} changes them");
-            (AddressSource::Home, told)
+            let message =
+                format!("the addresses that it has here at a failover, unless a rule for {peer} changes them");
+            (AddressSource::Home, message)
         }
         Origin::Home => {
             (AddressSource::Home, "the addresses that it had here, in its home cluster, at the failover".to_owned())
@@ -133,12 +134,13 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
             (AddressSource::Primary, "the primary has them, and nothing in this cluster changes them".to_owned())
         }
         Origin::Unknown if role == VmRole::Primary => {
-            let told = format!("the addresses that it has at {peer} when it returns, changed by the rules for {peer}");
-            (AddressSource::Unknown, told)
+            let message =
+                format!("the addresses that it has at {peer} when it returns, changed by the rules for {peer}");
+            (AddressSource::Unknown, message)
         }
         Origin::Unknown => {
-            let told = "the addresses at the primary are not known: the guest keeps its own, or requests some";
-            (AddressSource::Unknown, told.to_owned())
+            let message = "the addresses at the primary are not known: the guest keeps its own, or requests some";
+            (AddressSource::Unknown, message.to_owned())
         }
     };
     let Addresses { addresses, gateways, dns } = planned.addresses.clone();
@@ -147,7 +149,7 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
 
 /// What a failover's plan says of addresses: a step for each adapter that gets other ones, and a warning for each that
 /// keeps a static one.
-pub fn told(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
+pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
     for plan in planned(state, replica) {
         let name = quoted(&plan.adapter.name);
@@ -210,8 +212,8 @@ pub async fn map_add(node: &Node, request: NetworkMapAdd) -> Result<NetworkMapRu
     };
     let rule = NetworkRule { peer, from, to };
     node.proposer.commit(Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))).await?;
-    let told = format!("a rule maps {from} of {} to {to}", rule.peer);
-    node.events.record(Happening::info("network_changed", told).node(&node.name));
+    let message = format!("a rule maps {from} of {} to {to}", rule.peer);
+    node.events.record(Happening::info("network_changed", message).node(&node.name));
     Ok(rule)
 }
 
@@ -230,8 +232,8 @@ pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<Networ
     }
     let change = NetworkChange::RemoveRule { peer: rule.peer.clone(), from };
     node.proposer.commit(Command::Network(Box::new(change))).await?;
-    let told = format!("the rule for {from} of {} was removed", rule.peer);
-    node.events.record(Happening::info("network_changed", told).node(&node.name));
+    let message = format!("the rule for {from} of {} was removed", rule.peer);
+    node.events.record(Happening::info("network_changed", message).node(&node.name));
     Ok(rule)
 }
 

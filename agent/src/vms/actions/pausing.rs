@@ -24,7 +24,7 @@ const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 pub async fn pause(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = replicated(control, vm).await?;
     control.node.proposer.commit(Command::Pause(id)).await?;
-    told(control, id, "replication_paused", "is paused on this side");
+    record_event(control, id, "replication_paused", "is paused on this side");
     show(control, &id.into()).await
 }
 
@@ -34,7 +34,7 @@ pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusa
     let id = replicated(control, vm).await?;
     let node = &control.node;
     node.proposer.commit(Command::Resume(id)).await?;
-    told(control, id, "replication_resumed", "is resumed on this side");
+    record_event(control, id, "replication_resumed", "is resumed on this side");
     let state = node.state();
     if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
         let (tasks, node) = (node.tasks.clone(), node.clone());
@@ -47,7 +47,7 @@ pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusa
 pub async fn resync(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = sent_from_here(control, vm).await?;
     control.node.proposer.commit(Command::Resync(id)).await?;
-    told(control, id, "resync_asked", "will be compared with its replica");
+    record_event(control, id, "resync_asked", "will be compared with its replica");
     show(control, &id.into()).await
 }
 
@@ -77,11 +77,11 @@ pub async fn reset_statistics(control: &Parts, vm: &VmSelector) -> Result<VmDeta
             }
         }
     }
-    told(control, id, "statistics_reset", "has new statistics, which start at zero");
+    record_event(control, id, "statistics_reset", "has new statistics, which start at zero");
     show(control, &id.into()).await
 }
 
-pub(crate) fn told(control: &Parts, vm: VmId, kind: &'static str, what: &str) {
+pub(crate) fn record_event(control: &Parts, vm: VmId, kind: &'static str, what: &str) {
     let node = &control.node;
     let named = committed_names(&node.state()).remove(&vm).unwrap_or_default();
     node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));

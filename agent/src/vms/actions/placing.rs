@@ -57,8 +57,8 @@ pub(crate) async fn place(
     let (frequency, lineage) = (*frequency, state.lineage(vm.id));
     let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
     let (at, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
-    let told = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-    control.placements.record(&state, vm.id, told);
+    let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
+    control.placements.record(&state, vm.id, reasons);
     Ok(at)
 }
 

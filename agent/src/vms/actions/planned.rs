@@ -76,8 +76,8 @@ pub(crate) async fn prepare_there(
     match there {
         There::Kept(refusal) => blockers.push(refusal),
         There::Silent => {
-            let told = format!("{} does not answer: it is unknown whether the VM can be started there", primary.to);
-            plan.warnings.push(told);
+            let message = format!("{} does not answer: it is unknown whether the VM can be started there", primary.to);
+            plan.warnings.push(message);
         }
         There::Runs | There::Off | There::Untold => {}
     }

@@ -42,22 +42,22 @@ pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, 
 async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
     let state = control.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
-    let mut told: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
+    let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
-        told.extend(
+        reported.extend(
             copies(control, &state, replica).await.into_iter().map(|(member, figures)| (member, figures.points)),
         );
-        told.insert(receiver, points.clone());
+        reported.insert(receiver, points.clone());
     }
     let show = |mut point: Point| {
         let listed = |points: &&Vec<Point>| points.iter().find(|other| is_same(other, &point)).map(|other| other.state);
         let states: Vec<(MemberId, PointState)> =
-            told.iter().filter_map(|(member, points)| Some((*member, listed(&points)?))).collect();
+            reported.iter().filter_map(|(member, points)| Some((*member, listed(&points)?))).collect();
         let nodes = |damaged: bool| {
             let found = states.iter().filter(move |(_, state)| (*state == PointState::Damaged) == damaged);
             found.map(|(member, _)| name(&state, *member)).collect::<Vec<NodeName>>()
         };
-        if !told.is_empty() && point.state != PointState::Unreachable {
+        if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
         }
         PointStatus { damaged_at: nodes(true), ..point.into() }

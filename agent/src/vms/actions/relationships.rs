@@ -103,8 +103,8 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
         formats,
     };
     node.proposer.commit(command).await?;
-    let told = format!("{} replicates to {}, where {} receives it", local.vm.name, request.to, placed.node);
-    node.events.record(Happening::info("replication_enabled", told).vm(id).node(&placed.node));
+    let message = format!("{} replicates to {}, where {} receives it", local.vm.name, request.to, placed.node);
+    node.events.record(Happening::info("replication_enabled", message).vm(id).node(&placed.node));
     // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
     drop(timeout(CLAIM_WAIT, begun(control, id)).await);
     if let Some(wait) = request.wait_seconds {
@@ -195,16 +195,16 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
     if let Some(primary) = state.primaries.get(&id) {
         let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
         let answer = control.senders.give_up(primary).await;
-        let told = farewells::record_answer(node, id, &primary.to, at, &answer).await;
-        if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (told, answer) {
+        let notice = farewells::record_answer(node, id, &primary.to, at, &answer).await;
+        if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let waits = node.state().farewells.contains(&(id, primary.to.clone()));
-            ends_by_itself = told == PeerNotice::Again && waits;
+            ends_by_itself = notice == PeerNotice::Again && waits;
             let then = if ends_by_itself { "; it is notified as soon as it answers" } else { "" };
-            let told = format!(
+            let message = format!(
                 "the replication of {named} is disabled here, but {} keeps its replica: {refusal}{then}",
                 primary.to
             );
-            node.events.record(Happening::warning(REPLICA_LEFT, told).vm(id));
+            node.events.record(Happening::warning(REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
     } else if let Some(detach) = super::resolving::detaching(control, &state, id).await? {
@@ -219,7 +219,7 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
 }
 
 /// Hands a replica to another node of this cluster.
-pub async fn hand_over(control: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+pub async fn transfer(control: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
     let node = &control.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
@@ -248,8 +248,8 @@ pub async fn hand_over(control: &Parts, vm: &VmSelector, request: VmMove) -> Res
             && epoch != replica.epoch
         {
             // It holds the replica by that very commit: nothing is copied.
-            let told = format!("{} has every point of {} and is its holder now", target.node, replica.vm.name);
-            let event = Happening::info("replica_moved", told).vm(id).node(&target.node);
+            let message = format!("{} has every point of {} and is its holder now", target.node, replica.vm.name);
+            let event = Happening::info("replica_moved", message).vm(id).node(&target.node);
             node.events.record(event.with("bytes", &0).with("epoch", &epoch));
             node.tasks.spawn(peers::announce_holder(node.clone(), id, epoch));
         }

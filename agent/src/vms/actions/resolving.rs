@@ -42,11 +42,11 @@ pub(crate) async fn prepare_reverse(
         "both sides are compared by hash, and only the differences are sent".to_owned(),
     ];
     if promotion.order.is_none() {
-        let told = format!(
+        let message = format!(
             "what the VM wrote at {} after point {} is set aside there",
             replica.primary, promotion.point.sequence
         );
-        plan.warnings.push(told);
+        plan.warnings.push(message);
     }
     if let Some(blocker) = State::not_final(promotion) {
         blockers.push(blocker);

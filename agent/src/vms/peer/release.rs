@@ -75,8 +75,8 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<
         Outcome::HandOff(answer) => {
             let what = if taking { "take" } else { "decline" };
             let why = obstacle.map_or_else(String::new, |obstacle| format!(" ({obstacle})"));
-            let told = format!("asked by {from} to {what} the right to run {}: {answer:?}{why}", replica.vm.name);
-            node.events.record(Happening::info("failover_hand_off", told).vm(vm).node(&node.name));
+            let message = format!("asked by {from} to {what} the right to run {}: {answer:?}{why}", replica.vm.name);
+            node.events.record(Happening::info("failover_hand_off", message).vm(vm).node(&node.name));
             Ok(ControlAnswer::HandOff(answer))
         }
         _ => Err(Refusal::new(Class::Failed, "protocol", "the outcome does not match the hand-over")),

@@ -72,8 +72,8 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result
         return Ok(blockers);
     }
     commit(control, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
-    let told = format!("{from} runs VM {vm}: this cluster keeps its replica on the node that has its disks");
-    control.node.events.record(Happening::info("failover_reversed", told).vm(vm).node(&control.node.name));
+    let message = format!("{from} runs VM {vm}: this cluster keeps its replica on the node that has its disks");
+    control.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&control.node.name));
     Ok(Vec::new())
 }
 
@@ -124,8 +124,8 @@ pub async fn branch(
     let name = primary.vm.name.clone();
     match commit(control, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
         Ok(()) => {
-            let told = format!("{from} runs {name} since a failover without this cluster: the VM has two branches");
-            let event = Happening::critical("failover_branch", told).vm(vm).node(&control.node.name);
+            let message = format!("{from} runs {name} since a failover without this cluster: the VM has two branches");
+            let event = Happening::critical("failover_branch", message).vm(vm).node(&control.node.name);
             control.node.events.record(event);
             ControlAnswer::Done
         }

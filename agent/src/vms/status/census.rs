@@ -103,8 +103,9 @@ pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusa
             return refusal;
         }
         let same: BTreeSet<VmId> = all.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
-        let told: Vec<String> = same.iter().take(TOLD_APART_MAX).map(|id| told_apart(&state, &census, *id)).collect();
-        refusal.remedy(format!("give the VM's UUID instead of its name: {}", told.join("; ")))
+        let choices: Vec<String> =
+            same.iter().take(TOLD_APART_MAX).map(|id| told_apart(&state, &census, *id)).collect();
+        refusal.remedy(format!("give the VM's UUID instead of its name: {}", choices.join("; ")))
     })
 }
 

@@ -155,9 +155,9 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
     let possible = if promoted { 0 } else { possible_copies(state) };
     let copies =
         copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
-    let told = ReplicaReports { holder, copies, possible };
-    let verdict = health::of_replica(replica, &told, now);
-    let holder = told.holder;
+    let reports = ReplicaReports { holder, copies, possible };
+    let verdict = health::of_replica(replica, &reports, now);
+    let holder = reports.holder;
     // Of a replication that is stopped nothing else is said.
     let silent = holder.is_none() && replica.stopped.is_none();
     let verdict = failover::at_replica(replica.vm.id, state.promotions.get(&replica.vm.id), silent, verdict);

@@ -17,7 +17,7 @@ use landfall_api::shapes::vm::VmDetail;
 const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// What one node said, or why it said nothing.
-type Told = (NodeName, Result<VmFiles, String>);
+type NodeFiles = (NodeName, Result<VmFiles, String>);
 
 async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
     if member.id == control.node.me {
@@ -45,10 +45,10 @@ pub(crate) async fn add(control: &Parts, shown: &mut VmDetail) {
 }
 
 /// Takes in what the nodes have said. Of images on several nodes those count that are where the VM is.
-fn take_in(told: Vec<Told>, me: &NodeName, shown: &mut VmDetail) {
+fn take_in(reports: Vec<NodeFiles>, me: &NodeName, shown: &mut VmDetail) {
     let at = [&shown.status.primary_host, &shown.status.replica_host].into_iter().flatten();
     let at: Vec<String> = at.cloned().collect();
-    for (node, files) in told {
+    for (node, files) in reports {
         let files = match files {
             Ok(files) => files,
             Err(reason) => {
@@ -91,14 +91,14 @@ mod tests {
         let there = VmFiles { images: vec![image("/p2/disk")], replica: None, stale: Vec::new() };
         let left = VmFiles { images: vec![image("/p1/disk")], replica: Some("/r".into()), stale: vec!["/old".into()] };
         let [p1, p2, p3]: [NodeName; 3] = ["p1", "p2", "p3"].map(|node| node.parse().unwrap());
-        let told = vec![(p1.clone(), Ok(left)), (p2.clone(), Ok(there)), (p3.clone(), Err("is old".to_owned()))];
-        take_in(told.clone(), &p2, &mut shown);
+        let reports = vec![(p1.clone(), Ok(left)), (p2.clone(), Ok(there)), (p3.clone(), Err("is old".to_owned()))];
+        take_in(reports.clone(), &p2, &mut shown);
         assert_eq!((shown.disks[0].path.clone(), shown.disks[0].node.clone()), (Some("/p2/disk".into()), Some(p2)));
         assert_eq!(shown.replica_folders, [NodePath { node: p1.clone(), path: "/r".into() }]);
         assert_eq!(shown.stale_images, [NodePath { node: p1.clone(), path: "/old".into() }]);
         assert_eq!(shown.silent_nodes, [SilentNode { node: p3, reason: "is old".to_owned() }]);
         assert!(shown.replica_folder.is_none() && shown.stale_disks.is_empty(), "those of the node that answers");
-        take_in(told, &p1, &mut shown);
+        take_in(reports, &p1, &mut shown);
         assert_eq!((shown.replica_folder, shown.stale_disks), (Some("/r".into()), vec!["/old".into()]));
     }
 }

@@ -25,8 +25,8 @@ pub(super) async fn plan(
     request: &FailoverRequest,
     prepared: &mut Prepared,
 ) {
-    let told: Vec<_> = copies(control, state, replica).await;
-    let whole = whole_at(point, told.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
+    let reports: Vec<_> = copies(control, state, replica).await;
+    let whole = whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
     let holder = name(state, replica.holder);
     if let Some(other) = whole.first() {
         let other = name(state, *other);
@@ -93,8 +93,8 @@ pub(super) async fn prove(
             .field("point")
             .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
     }
-    let told = copies(control, &state, replica).await;
-    for member in whole_at(point, told.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
+    let reports = copies(control, &state, replica).await;
+    for member in whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
         if !request.skip_verify
             && let Err(refusal) = read(member).await
         {
@@ -104,8 +104,8 @@ pub(super) async fn prove(
         let command = Command::Handover { vm, epoch: replica.epoch, to: Some(member) };
         control.node.proposer.commit(command).await?;
         let (from, to) = (name(&state, holder), name(&state, member));
-        let told = format!("{to} holds the replica of {} now: its point is damaged on {from}", replica.vm.name);
-        control.node.events.record(Happening::warning("replica_moved", told).vm(vm).node(&to));
+        let message = format!("{to} holds the replica of {} now: its point is damaged on {from}", replica.vm.name);
+        control.node.events.record(Happening::warning("replica_moved", message).vm(vm).node(&to));
         return Ok(());
     }
     if request.force && !is_copied(replica) { Ok(()) } else { Err(refusal) }
