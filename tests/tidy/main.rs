@@ -3,6 +3,7 @@
 //! Each rule is a function of the files, with a test of its own that plants a breach. Files that do not exist yet break no
 //! rule.
 
+mod imports;
 mod rules;
 mod tree;
 
@@ -31,6 +32,22 @@ fn imports_only_go_down() {
     );
     assert_eq!(rules::imports(&planted("agent/src/a.rs", "use landfall_kit::sim;")).len(), 1);
     assert!(rules::imports(&planted("agent/src/a.rs", "use landfall_store::kv;")).is_empty());
+}
+
+#[test]
+fn the_folders_of_the_agent_import_only_those_below_them() {
+    hold(&rules::agent_order(&Tree::here()));
+    let breaches = |path, text| rules::agent_order(&planted(path, text)).len();
+    for text in [
+        "use crate::send::Senders;",
+        "use crate::{\n    decide::{a, b},\n    send,\n};",
+        "fn f() { crate::Agent::new() }",
+        "use super::super::serve;",
+    ] {
+        assert_eq!(breaches("agent/src/keep/a.rs", text), 1, "{text}");
+    }
+    assert_eq!(breaches("agent/src/keep/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"), 0);
+    assert_eq!(breaches("agent/src/unlisted/a.rs", ""), 1);
 }
 
 #[test]

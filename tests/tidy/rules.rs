@@ -1,5 +1,6 @@
 //! The rules. Each returns its breaches.
 
+use super::imports::{module_of, named};
 use super::tree::{Tree, Trespass, code_lines, names, without_tests};
 
 /// The most lines of a source, its own tests not counted.
@@ -31,6 +32,27 @@ const LAYERS: [(&str, &[&str]); 8] = [
     ("agent/cli/", &["landfall_store", "landfall_agent", "landfall_kit"]),
     ("agent/src/", &["landfall_kit"]),
     ("tests/kit/", &["landfall_replica", "landfall_vm", "landfall_api", "landfall_cli", "landfall_agent"]),
+];
+
+/// The folders and files of `agent/src`. Each imports only those after it.
+const AGENT_ORDER: [&str; 17] = [
+    "daemon",
+    "systemd",
+    "in_process",
+    "operations",
+    "agent",
+    "seams",
+    "member",
+    "serve",
+    "vms",
+    "failover",
+    "send",
+    "keep",
+    "cluster",
+    "node",
+    "cap_address",
+    "gossip",
+    "decide",
 ];
 
 /// Crates that one place wraps, so that they can be replaced there, and that place.
@@ -76,6 +98,25 @@ pub fn imports(tree: &Tree) -> Vec<Trespass> {
         let dependencies = text.split("[dev-dependencies]").next().unwrap_or_default();
         for word in above.iter().map(|word| word.replace('_', "-")).filter(|word| dependencies.contains(word)) {
             breaches.push(Trespass::new(&manifest, 0, format!("{word} is above {layer}")));
+        }
+    }
+    breaches
+}
+
+pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
+    // `Agent` and `Seams` are at the root of the crate too.
+    let rank = |name: &str| AGENT_ORDER.iter().position(|known| known.eq_ignore_ascii_case(name));
+    let mut breaches = Vec::new();
+    for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path)) {
+        let module = module_of("agent/src/", path);
+        let Some(own) = module.first() else { continue };
+        if rank(own).is_none() {
+            breaches.push(Trespass::new(path, 0, format!("{own} has no place in the order of tests/tidy")));
+        }
+        for other in named(&module, text).iter().filter_map(|path| path.first()) {
+            if rank(other) < rank(own) {
+                breaches.push(Trespass::new(path, 0, format!("{other} is above {own}")));
+            }
         }
     }
     breaches
