@@ -6,7 +6,6 @@
 
 pub mod facts;
 mod greeting;
-mod own;
 pub mod sieve;
 mod transport;
 pub mod view;
@@ -29,7 +28,6 @@ use landfall_vm::config::Pace;
 
 pub use facts::{CapAddressFacts, Facts, StorageFacts, VmServiceFacts};
 pub use greeting::Greeting;
-pub use own::own_words;
 pub use sieve::{LastContact, Unfit};
 pub use transport::{GossipInbox, GossipLinks};
 pub use view::{Seen, View, programs};

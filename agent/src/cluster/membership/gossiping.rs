@@ -14,7 +14,8 @@ use landfall_store::State;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::gossip::{Gossip, GossipInbox, GossipLinks, Greeting, View, own_words};
+use super::own_facts::own_facts;
+use crate::gossip::{Gossip, GossipInbox, GossipLinks, Greeting, View};
 use crate::node::Node;
 
 /// The pause before gossip that has ended is started again.
@@ -79,7 +80,7 @@ async fn take_part(
         }
         new.into_iter().for_each(|address| gossip.greet(address));
         gossip.keep_in_touch(&mut greeting, state.members.values().filter(|member| member.id != node.me));
-        gossip.publish(&own_words(node, &state)).await;
+        gossip.publish(&own_facts(node, &state)).await;
         let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
         gossip.refresh(&members).await;
         let seen = gossip.watch().borrow().clone();

@@ -5,6 +5,7 @@ pub mod enrolment;
 pub mod gossiping;
 pub mod group;
 pub mod join;
+mod own_facts;
 pub mod raft_wire;
 pub mod readdressing;
 pub mod renewal;

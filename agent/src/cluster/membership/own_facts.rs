@@ -3,7 +3,7 @@
 use landfall_proto::level::Level;
 use landfall_store::State;
 
-use super::facts::{Facts, StorageFacts, VmServiceFacts};
+use crate::gossip::facts::{Facts, StorageFacts, VmServiceFacts};
 use crate::node::Node;
 
 /// The most keys in use at two addresses that a node announces: one is an alarm.
@@ -13,7 +13,7 @@ const TWINS_TOLD: usize = 8;
 const QUARANTINES_TOLD: usize = 32;
 
 /// What this node says of itself now.
-pub fn own_words(node: &Node, state: &State) -> Facts {
+pub fn own_facts(node: &Node, state: &State) -> Facts {
     let (word, reason) = node.vms.state().words();
     let storage = node.vms.storage();
     let replicas = state.replicas.values().filter(|replica| replica.receiver() == node.me).count();
