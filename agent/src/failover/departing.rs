@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Departure, DepartureState, FailoverStep, Primary};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -14,8 +13,8 @@ use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::{last_content, learned, obstacles, wish};
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use landfall_api::events::Happening;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
@@ -161,14 +160,7 @@ impl Failover {
         let state = self.node.state();
         let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
         let (id, order) = (departure.id, departure.order);
-        let request = ControlRequest::HandOff { vm, id, order, point, wish };
-        let answer = match peers::first_answer(&self.node, peer, &request).await? {
-            ControlAnswer::HandOff(answer) => answer,
-            ControlAnswer::Refused(refusal) => return Err(refusal),
-            _ => {
-                return Err(mismatched("the peer"));
-            }
-        };
+        let answer = peers::first_answer(&self.node, peer, &question::release(vm, id, order, point, wish)).await??;
         let Some(step) = learned(id, departure.state, answer) else { return Ok(()) };
         let message = match &step {
             FailoverStep::Departed { .. } => format!("{} has taken the right to run {}", primary.to, primary.vm.name),

@@ -10,15 +10,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{FailoverStep, HandOff, Promotion, Rival, Side};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use tokio::time::sleep;
 
 use super::{Failover, lock};
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use landfall_api::events::Happening;
 
 /// How often the other cluster is notified of a branch, or asked about one.
@@ -66,12 +65,12 @@ impl Failover {
         let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
-            let branch = ControlRequest::Branch { vm, id, parent, point };
+            let branch = question::branch(vm, id, parent, point);
             let is_over =
                 |state: &Arc<State>| !state.promotions.get(&vm).is_some_and(|now| now.id == id && stands(now));
             tokio::select! {
                 answer = peers::first_answer(&free.this.node, peer, &branch) => {
-                    if let Ok(ControlAnswer::Refused(refusal)) = answer {
+                    if let Ok(Err(refusal)) = answer {
                         tracing::debug!(%vm, %refusal, "the branch is none there");
                     }
                 }
@@ -84,9 +83,7 @@ impl Failover {
     async fn ask_for_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(peer) = state.peers.get(to) else { return Ok(()) };
-        if let ControlAnswer::Branch(Some((id, parent, point))) =
-            peers::first_answer(&self.node, peer, &ControlRequest::Branches(vm)).await?
-        {
+        if let Ok(Some((id, parent, point))) = peers::first_answer(&self.node, peer, &question::branches(vm)).await? {
             let since = self.node.outside.clock.wall();
             let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
             self.commit(vm, FailoverStep::Branch(Box::new(rival))).await?;
@@ -109,18 +106,13 @@ impl Failover {
         let look = rival.keep != Some(Side::Here);
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
-        let request = ControlRequest::Abandon { vm, id: rival.id, look };
-        match peers::first_answer(&self.node, peer, &request).await? {
-            ControlAnswer::HandOff(HandOff::Declined) => {
+        match peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?? {
+            HandOff::Declined => {
                 self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
                 let message = format!("the branch of VM {vm} at {} has ended: the VM continues here", rival.from);
                 self.node.events.record(Happening::info("failover_merged", message).vm(vm).node(&self.node.name));
             }
-            ControlAnswer::HandOff(_) => sleep(TELL_INTERVAL).await,
-            ControlAnswer::Refused(refusal) => return Err(refusal),
-            _ => {
-                return Err(mismatched("the peer"));
-            }
+            _ => sleep(TELL_INTERVAL).await,
         }
         Ok(())
     }

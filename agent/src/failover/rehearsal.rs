@@ -4,46 +4,33 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::Replica;
-use landfall_store::State;
-use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
 use crate::node::Node;
+use crate::node::notes;
 use crate::node::peers;
-use crate::node::targets::control_target;
+use crate::node::question;
 
 /// How long the holder may take: less than a peer that asks waits.
 const DEADLINE: Duration = Duration::from_millis(1_500);
-
-async fn notes(node: &Node, state: &State, replica: &Replica) -> Vec<Note> {
-    let vm = Some(replica.vm.id);
-    if replica.holder == node.me {
-        return timeout(DEADLINE, node.vms.notes(vm)).await.unwrap_or_default();
-    }
-    let Some(target) = control_target(state, replica.holder) else { return Vec::new() };
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::Notes(Form, vm), DEADLINE).await {
-        Ok(ControlAnswer::Notes(_, notes)) => notes,
-        _ => Vec::new(),
-    }
-}
 
 /// Answers `from`, as its certificate proved it.
 pub async fn answer(node: &Node, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = node.state();
     match state.replicas.get(&vm).filter(|replica| replica.primary == *from) {
-        Some(replica) => ControlAnswer::Notes(Form, notes(node, &state, replica).await),
+        Some(replica) => ControlAnswer::Notes(Form, notes::of_member(node, replica.holder, Some(vm), DEADLINE).await),
         None => ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string())),
     }
 }
 
 /// The warnings of a plan at the replica's site.
-pub async fn here(node: &Node, state: &State, replica: &Replica) -> Vec<String> {
-    notes(node, state, replica).await.into_iter().map(|note| note.message).collect()
+pub async fn here(node: &Node, replica: &Replica) -> Vec<String> {
+    let notes = notes::of_member(node, replica.holder, Some(replica.vm.id), DEADLINE).await;
+    notes.into_iter().map(|note| note.message).collect()
 }
 
 /// The warnings of a plan at the VM's site; none if the other one is older or silent.
@@ -51,10 +38,8 @@ pub async fn there(node: &Node, state: &State, vm: VmId) -> Vec<String> {
     let Some(peer) = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to)) else {
         return Vec::new();
     };
-    match timeout(2 * DEADLINE, peers::first_answer(node, peer, &ControlRequest::Rehearsal(Form, vm))).await {
-        Ok(Ok(ControlAnswer::Notes(_, notes))) => {
-            notes.into_iter().map(|note| format!("at {}, {}", peer.list.cap, note.message)).collect()
-        }
+    match timeout(2 * DEADLINE, peers::first_answer(node, peer, &question::rehearsal(vm))).await {
+        Ok(Ok(Ok(notes))) => notes.into_iter().map(|note| format!("at {}, {}", peer.list.cap, note.message)).collect(),
         _ => Vec::new(),
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
-use landfall_proto::message::control::ControlRequest;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -20,6 +19,7 @@ use super::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
 use crate::node::blocking::blocking;
 use crate::node::peers;
+use crate::node::question;
 use crate::send::capture::image_of;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
@@ -84,7 +84,7 @@ impl Failover {
         // Its sender waits for nothing but this. A lost notice is no harm: it tries again automatically.
         let state = self.node.state();
         if let Some(peer) = state.peers.get(&replica.primary) {
-            drop(peers::first_answer(&self.node, peer, &ControlRequest::Resumed(vm)).await);
+            drop(peers::first_answer(&self.node, peer, &question::resumed(vm)).await);
         }
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Command, FailoverStep, Promotion, PromotionState, Return};
 use landfall_store::State;
 use tokio::time::timeout;
@@ -13,8 +12,8 @@ use tokio::time::timeout;
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE, lock};
 use crate::node::Node;
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use landfall_api::events::Happening;
 use landfall_vm::service::VmRole;
 
@@ -34,12 +33,7 @@ pub(crate) async fn ask_to_keep(
         ))
     })?;
     let back = Return { id: promotion.id, point: promotion.point, branch: promotion.order.is_none() };
-    let request = ControlRequest::Return { vm, back, parent: promotion.parent, check };
-    match peers::first_answer(node, peer, &request).await? {
-        ControlAnswer::Return { blockers } => Ok(blockers),
-        ControlAnswer::Refused(refusal) => Err(refusal),
-        _ => Err(mismatched("the peer")),
-    }
+    peers::first_answer(node, peer, &question::reverse(vm, back, promotion.parent, check)).await?
 }
 
 /// Whether a VM that a failover has brought here is this cluster's own: reversed, or detached from where it came from.

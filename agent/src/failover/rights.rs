@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, Position, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, UnknownRight};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -15,8 +15,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Failover;
 use crate::node::Node;
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use landfall_api::events::Happening;
 
 /// How often the other cluster is asked: each time it commits an entry.
@@ -78,11 +78,7 @@ pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Resul
     let to = other_cluster(state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
     let before = Position::new(state.incarnation, 0);
-    match peers::first_answer(node, peer, &ControlRequest::Rights { vm, before, contested }).await? {
-        ControlAnswer::Right(right) => Ok(right),
-        ControlAnswer::Refused(refusal) => Err(refusal),
-        _ => Err(mismatched("the peer")),
-    }
+    peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
 }
 
 /// Answers `from`, as its certificate proved it, whose present life began at `before`.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::id::{Epoch, Position, Revision, Term, VmId};
-use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, timeout};
 
@@ -14,18 +13,20 @@ use crate::node::Node;
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// Waits until this node's VM service has registered the replica at `epoch`.
-pub async fn await_registered(node: &Node, term: Term, vm: VmId, epoch: Epoch, position: Position) -> ControlAnswer {
-    if let Err(refusal) = node.proposer.applied(position, Instant::now() + WAIT_MAX).await {
-        return ControlAnswer::Refused(refusal);
-    }
-    if let Err(refusal) = node.check_term(term) {
-        return ControlAnswer::Refused(refusal);
-    }
+pub async fn await_registered(
+    node: &Node,
+    term: Term,
+    vm: VmId,
+    epoch: Epoch,
+    position: Position,
+) -> Result<(), Refusal> {
+    node.proposer.applied(position, Instant::now() + WAIT_MAX).await?;
+    node.check_term(term)?;
     let mut registered = node.registered.subscribe();
     let done = registered.wait_for(|registered| registered.get(&vm).is_some_and(|at| *at >= epoch));
     match timeout(WAIT_MAX, done).await {
-        Ok(Ok(_)) => ControlAnswer::Done,
-        _ => ControlAnswer::Refused(Refusal::new(
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(Refusal::new(
             Class::Failed,
             "not_registered",
             format!("the VM service {}", node.vms.state().fault().unwrap_or_else(|| "did not register it".into())),
@@ -34,12 +35,12 @@ pub async fn await_registered(node: &Node, term: Term, vm: VmId, epoch: Epoch, p
 }
 
 /// Waits until it has acknowledged the settings at `revision`.
-pub async fn await_settings(node: &Node, revision: Revision) -> ControlAnswer {
+pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refusal> {
     let mut reported = node.vms.watch();
     let done = reported.wait_for(|reported| reported.applied >= revision);
     match timeout(WAIT_MAX, done).await {
-        Ok(Ok(_)) => ControlAnswer::Done,
-        _ => ControlAnswer::Refused(Refusal::new(
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(Refusal::new(
             Class::Failed,
             "not_applied",
             format!(

@@ -6,13 +6,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::seam::{Clock, Time};
 use tokio::time::Instant;
 
 use crate::node::Node;
-use crate::node::targets::control_target;
+use crate::node::question;
 
 /// How long the owner may take to answer.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(1);
@@ -77,9 +75,7 @@ async fn ask(node: &Node) -> Option<Time> {
         return Some(asked);
     }
     let leader = node.consensus.status().leader?;
-    let target = control_target(&node.state(), leader)?;
-    let answer = node.calls.call(&target, Alpn::Control, &ControlRequest::Confirm, CONFIRM_DEADLINE).await;
-    let Ok(ControlAnswer::Confirmed { position, .. }) = answer else { return None };
+    let (_, position) = question::confirm().answer_of(node, leader, CONFIRM_DEADLINE).await?;
     node.proposer.applied(position, Instant::now() + CONFIRM_DEADLINE).await.ok()?;
     Some(asked)
 }

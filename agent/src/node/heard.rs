@@ -5,16 +5,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::Fqdn;
 use landfall_proto::level::{Form, Level};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
 
 use crate::decide::silence;
 use crate::node::Node;
+use crate::node::question;
 use crate::node::sight;
-use crate::node::targets::control_target;
 use tokio::time::{Instant, sleep_until};
 
 /// How long another member may take to say when it heard a peer.
@@ -51,14 +50,12 @@ fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
 
 /// How long ago any node of this cluster heard `peer`, which speaks to whichever of them answers first.
 pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
-    let (state, request) = (&node.state(), &ControlRequest::Heard(Form, peer.clone()));
+    let (state, question) = (&node.state(), &question::heard(peer.clone()));
     let live = sight::live(node);
     let others = live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= ASKED_SINCE);
     let asked = others.map(|(member, _)| *member).map(|member| async move {
-        match node.calls.call(&control_target(state, member)?, Alpn::Control, request, DEADLINE).await {
-            Ok(ControlAnswer::Heard(_, ago)) => Some((node.outside.clock.now(), Duration::from_millis(ago?))),
-            _ => None,
-        }
+        let ago = question.answer_of(node, member, DEADLINE).await??;
+        Some((node.outside.clock.now(), Duration::from_millis(ago)))
     });
     let answers = join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten();
     // An answer ages while the slowest member is waited for.

@@ -8,8 +8,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
-use landfall_proto::message::broker::Location;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, News};
+use landfall_proto::message::control::{ControlAnswer, News};
 use landfall_proto::model::{CaLine, Command, MemberList, Peer};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -21,6 +20,8 @@ use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::assignment;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
+use crate::node::question::{Question, Reply};
 use crate::node::targets::peer_targets;
 use landfall_api::events::Happening;
 
@@ -185,12 +186,11 @@ impl Silence {
 async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     let mut own = own_news(&node.state(), &peer.list.cap)?;
     own.list = own.list.known_at(peer.list.level.0);
-    let answer = first_answer(node, peer, &ControlRequest::Members(Box::new(own))).await?;
-    match answer {
-        ControlAnswer::Members(theirs) if theirs.list.cap == peer.list.cap => take_in(node, *theirs).await,
-        ControlAnswer::Refused(refusal) => Err(refusal),
-        _ => Err(mismatched("the peer")),
+    let theirs = first_answer(node, peer, &question::members(own)).await??;
+    if theirs.list.cap != peer.list.cap {
+        return Err(mismatched("the peer"));
     }
+    take_in(node, theirs).await
 }
 
 /// Asks a cluster's CAP about a key that its committed list does not have; whether it is listed now.
@@ -204,19 +204,13 @@ pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
 }
 
 /// Tells a VM's primary that its replica is received elsewhere now. A lost notice is no harm: the primary asks the CAP.
-pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, request: ControlRequest) {
+pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
     let Some(peer) = state.peers.get(primary) else { return };
     for target in peer_targets(&peer.list) {
-        let call = node.calls.call::<_, ControlAnswer>(&target, Alpn::Control, &request, PEER_DEADLINE);
-        if let Err(error) = call.await {
+        if let Err(error) = notice.ask(&node.calls, &target, PEER_DEADLINE).await {
             tracing::debug!(to = %target.address, %error, "moved notice not delivered");
         }
     }
-}
-
-/// The notice that a replica is received at `to`.
-pub fn moved(vm: VmId, to: Location) -> ControlRequest {
-    ControlRequest::Moved { vm, to }
 }
 
 /// How long a peer's node is waited for alone before the next one is asked as well.
@@ -224,7 +218,7 @@ const PEER_PATIENCE_EACH: Duration = Duration::from_millis(500);
 
 /// What a peer's nodes answer, whichever answers first; the CAP's own address is asked last. A node that is silent holds
 /// nobody up: the next one is asked as well. A request may so reach two of them, and each commits it as the same one.
-pub async fn first_answer(node: &Node, peer: &Peer, request: &ControlRequest) -> Result<ControlAnswer, Refusal> {
+pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
     let unreachable = |why: String| Refusal::new(Class::Unreachable, "peer_unreachable", why);
     let own = peer.list.cap_addresses.iter();
     let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
@@ -232,7 +226,7 @@ pub async fn first_answer(node: &Node, peer: &Peer, request: &ControlRequest) ->
     // With whom there is a connection answered lately.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let asks = targets.into_iter().chain(own).map(|target| async move {
-        let answer = node.calls.call(&target, Alpn::Control, request, PEER_DEADLINE).await;
+        let answer = question.ask(&node.calls, &target, PEER_DEADLINE).await;
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
     let answer = first_of(asks, PEER_PATIENCE_EACH).await;
@@ -275,7 +269,7 @@ pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
     if let Some(replica) = state.replicas.get(&vm)
         && let Ok(at) = assignment::location(&state, replica)
     {
-        announce_moved(&node, &state, &replica.primary, moved(vm, at)).await;
+        announce_moved(&node, &state, &replica.primary, question::moved(vm, at)).await;
     }
 }
 

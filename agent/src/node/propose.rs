@@ -7,10 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Answer, Command, Outcome, Proposal, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Outside, Random};
@@ -23,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::decide::levels;
 use crate::decide::node_loss::DownSince;
 use crate::gossip::view::{View, programs};
-use crate::node::answers::mismatched;
 use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
 use crate::node::targets::control_target;
 
 /// How long a command may take in all: an owner's death (about four seconds) and a second try fit.
@@ -136,21 +134,18 @@ impl Proposer {
         let mut status = self.consensus.watch_status();
         let leader = status.borrow_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum)?;
         let target = control_target(&state, leader).ok_or_else(no_quorum)?;
-        let ask = ControlRequest::Propose { request: Some(request), command: Box::new(command) };
+        let question = question::propose(Some(request), command);
         *handed_in = true;
         let answered = tokio::select! {
-            answered = self.calls.call(&target, Alpn::Control, &ask, ATTEMPT_DEADLINE) => answered,
+            answered = question.ask(&self.calls, &target, ATTEMPT_DEADLINE) => answered,
             // A dead owner never answers: the next attempt, under the same request, is its successor's.
             _ = status.wait_for(|status| status.leader != Some(leader)) => return Err(no_quorum()),
         };
-        match answered {
-            Ok(ControlAnswer::Applied { answer, position }) => Ok((answer, position)),
-            Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-            Ok(_) => Err(mismatched("the owner")),
-            Err(error) => Err(Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string()).remedy(
+        answered.map_err(|error| {
+            Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string()).remedy(
                 "check with `landfall node list` on another node that the owner runs and that this node is a member",
-            )),
-        }
+            )
+        })?
     }
 
     /// Commits `command` on this agent as the owner of `term`. `Err` where that is not known to have happened.

@@ -6,14 +6,14 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::{Fqdn, MemberId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, FAULT_TEXT_MAX, Reach};
+use landfall_proto::message::control::{ControlAnswer, FAULT_TEXT_MAX, Reach};
 use landfall_proto::model::Member;
 use landfall_proto::trust::Caller;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
-use crate::node::targets::control_target;
+use crate::node::question;
 
 /// How long a path may take to show how large its packets may be: some ten probes, each a round trip.
 const MTU_DEADLINE: Duration = Duration::from_millis(800);
@@ -46,9 +46,7 @@ impl Way {
 
 /// Whether `member` answers a probe of this node.
 pub async fn probe(node: &Node, member: MemberId) -> bool {
-    let Some(target) = control_target(&node.state(), member) else { return false };
-    let call = node.calls.call::<_, ControlAnswer>(&target, Alpn::Control, &ControlRequest::Probe, PROBE_DEADLINE);
-    matches!(call.await, Ok(ControlAnswer::Alive { .. }))
+    question::probe().answer_of(node, member, PROBE_DEADLINE).await.is_some()
 }
 
 /// Opens a connection that way and closes it again: the size of its packets, or why there is none.

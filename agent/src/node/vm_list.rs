@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, LocalVm};
+use landfall_proto::message::control::LocalVm;
 
 use super::Node;
 use super::answers::fits;
 use super::targets::control_target;
+use crate::node::question;
 
 /// The part of `all` that follows `after` and fits into an answer, in the order of the UUIDs, and whether more follows.
 pub fn page(mut all: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
@@ -28,15 +27,11 @@ pub async fn of_member(node: &Node, member: MemberId, deadline: Duration) -> Opt
     let target = control_target(&node.state(), member)?;
     let (mut all, mut after) = (Vec::new(), None);
     loop {
-        let request = ControlRequest::VmsAfter(Form, after);
-        let (part, more) = match node.calls.call(&target, Alpn::Control, &request, deadline).await {
-            Ok(ControlAnswer::VmsAfter(_, part, more)) => (part, more),
+        let (part, more) = match question::vms_after(after).ask(&node.calls, &target, deadline).await {
+            Ok(reply) => reply.ok()?,
             // It sends its list as a whole, if that fits.
-            Err(CallError::TooOld { .. }) => {
-                let answer = node.calls.call(&target, Alpn::Control, &ControlRequest::Vms, deadline).await;
-                return if let Ok(ControlAnswer::Vms(vms)) = answer { Some(vms) } else { None };
-            }
-            _ => return None,
+            Err(CallError::TooOld { .. }) => return question::vms().answer_of(node, member, deadline).await,
+            Err(_) => return None,
         };
         let last = part.last().map(|local| local.vm.id);
         all.extend(part);

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, Reach};
+use landfall_proto::message::control::Reach;
 use landfall_proto::model::{Member, MemberList};
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +22,7 @@ use crate::decide::rotation_findings::RotationFact;
 use crate::decide::silence;
 use crate::gossip::programs;
 use crate::node::Node;
+use crate::node::question;
 use crate::node::reach::{self, Way};
 use crate::node::sight;
 use crate::vms::parts::Parts;
@@ -245,12 +246,12 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
     let control = way(Alpn::Control);
     let talk = async {
         let (clock, asked) = (&node.outside.clock, node.outside.clock.now());
-        let answer = node.calls.call(&control.target, Alpn::Control, &ControlRequest::Clock, CLOCK_DEADLINE).await;
+        let answer = question::clock().ask(&node.calls, &control.target, CLOCK_DEADLINE).await;
         // The clock was read about half-way between question and answer.
         let half = u64::try_from(clock.now().since(asked).as_millis() / 2).unwrap_or(u64::MAX);
         let theirs = match answer {
-            Ok(ControlAnswer::Clock(theirs)) => theirs,
-            Ok(_) => return (Err("it sent an answer that does not match the request".to_owned()), None, None, None),
+            Ok(Ok(theirs)) => theirs,
+            Ok(Err(refusal)) => return (Err(refusal.message), None, None, None),
             Err(error) => return (Err(error.to_string()), None, None, None),
         };
         let ours = clock.wall().0.saturating_sub(half);
@@ -261,8 +262,7 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
             Some(link) => Some(reach::settled_mtu(link).await),
             None => None,
         };
-        let request = ControlRequest::ReachBack;
-        let back = node.calls.call(&control.target, Alpn::Control, &request, BACK_DEADLINE).await;
+        let back = question::reach_back().ask(&node.calls, &control.target, BACK_DEADLINE).await;
         (Ok(mtu), Some(ahead), until, Some(back))
     };
     let data = way(Alpn::Data);
@@ -280,7 +280,7 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
         line(me, label, "data", &member.data.to_string(), carried),
     ];
     match back {
-        Some(Ok(ControlAnswer::ReachedBack { control, data })) => {
+        Some(Ok(Ok((control, data)))) => {
             for (port, reach, address) in [("control", control, &own.0), ("data", data, &own.1)] {
                 let Reach { mtu, fault } = reach;
                 lines.push(line(label, me, port, address, fault.map_or(Ok(mtu), Err)));

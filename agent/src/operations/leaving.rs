@@ -6,12 +6,10 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::RequestId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -21,7 +19,7 @@ use super::{clusters, draining, steering};
 use crate::Agent;
 use crate::decide::drain::Tie;
 use crate::node::Node;
-use crate::node::answers::mismatched;
+use crate::node::question;
 use landfall_api::events::Happening;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::cluster::{ClusterLeave, ClusterLeft};
@@ -174,13 +172,8 @@ async fn removed(node: &Node) -> Result<(), Refusal> {
 /// One try: `Err` where it is not known whether the node is removed.
 async fn ask(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Refusal> {
     let target = node.owner_target()?;
-    let command = Box::new(Command::Remove(node.me));
-    let propose = ControlRequest::Propose { request: Some(request), command };
-    match node.calls.call(&target, Alpn::Control, &propose, ATTEMPT_DEADLINE).await {
-        Ok(ControlAnswer::Applied { answer: Ok(_), .. }) => Ok(Ok(())),
-        Ok(ControlAnswer::Applied { answer: Err(refusal), .. }) => Ok(Err(refusal)),
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the owner")),
+    match question::propose(Some(request), Command::Remove(node.me)).ask(&node.calls, &target, ATTEMPT_DEADLINE).await {
+        Ok(reply) => reply.map(|(answer, _)| answer.map(drop)),
         Err(
             CallError::Closed { close: Close::Removed, .. }
             | CallError::Dial(DialError::Refused { close: Close::Removed, .. }),

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::{Fqdn, Revision};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::level::Level;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{Command, Member, Outcome, Peer, TicketKind};
 use landfall_proto::seam::Time;
@@ -28,6 +26,8 @@ use crate::gossip::{Seen, programs};
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
+use crate::node::question::Reply;
 use crate::node::targets::control_target;
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
@@ -137,8 +137,7 @@ async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline:
         let (node, member) = (node.clone(), member.id);
         async move {
             let target = control_target(&node.state(), member)?;
-            let request = ControlRequest::AwaitSettings(revision);
-            let asked = node.calls.call(&target, Alpn::Control, &request, left).await;
+            let asked = question::await_settings(revision).ask(&node.calls, &target, left).await;
             Some(asked.map_err(|error| error.to_string()))
         }
     };
@@ -161,7 +160,7 @@ fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Durati
 
 /// Asks a node until it says that it has applied, or the time is up. `ask` gives `None` once it is no member any more.
 /// Only a node that cannot be reached and is not held for live either is not waited for.
-async fn until_applied<F: Future<Output = Option<Result<ControlAnswer, String>>>>(
+async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     ask: impl Fn(Duration) -> F,
     live: impl Fn() -> bool,
     deadline: Instant,
@@ -173,9 +172,8 @@ async fn until_applied<F: Future<Output = Option<Result<ControlAnswer, String>>>
             return Err(why);
         }
         match ask(left).await {
-            None | Some(Ok(ControlAnswer::Done)) => return Ok(()),
-            Some(Ok(ControlAnswer::Refused(refusal))) => why = refusal.message,
-            Some(Ok(_)) => why = "it sent an answer that does not match the request".to_owned(),
+            None | Some(Ok(Ok(()))) => return Ok(()),
+            Some(Ok(Err(refusal))) => why = refusal.message,
             Some(Err(_)) if !live() => return Ok(()),
             Some(Err(error)) => why = error,
         }
@@ -378,7 +376,7 @@ mod tests {
         let ask = |_: Duration| {
             calls.set(calls.get() + 1);
             let refusal = Refusal::new(Class::Failed, "not_applied", "not yet");
-            std::future::ready((calls.get() < 3).then_some(Ok(ControlAnswer::Refused(refusal))))
+            std::future::ready((calls.get() < 3).then_some(Ok(Err(refusal))))
         };
         assert_eq!(until_applied(ask, || true, Instant::now() + WAIT).await, Ok(()));
         assert_eq!(calls.get(), 3);

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::Survivor;
@@ -15,6 +13,7 @@ use super::clusters;
 use crate::Agent;
 use crate::decide::recovery::{self, RecoveryConditions};
 use crate::node::blocking::blocking;
+use crate::node::question;
 use crate::node::targets::control_target;
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
@@ -90,8 +89,7 @@ async fn answering(control: &Parts, state: &State) -> Vec<NodeName> {
             return Some(member.node.clone());
         }
         let target = control_target(state, member.id)?;
-        let call = node.calls.call::<_, ControlAnswer>(&target, Alpn::Control, &ControlRequest::Probe, PROBE_DEADLINE);
-        call.await.is_ok().then(|| member.node.clone())
+        question::probe().ask(&node.calls, &target, PROBE_DEADLINE).await.is_ok().then(|| member.node.clone())
     });
     join_all(asked).await.into_iter().flatten().collect()
 }

@@ -4,18 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::id::{NodeName, Position, UnixMillis};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_store::State;
 use landfall_store::state::ROTATION_MOST;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::membership::rotation;
-use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
 use crate::node::propose::COMMIT_DEADLINE;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
@@ -49,11 +47,7 @@ async fn begin(control: &Parts, dry_run: bool) -> Result<(Vec<NodeName>, Positio
         return rotation::begin(node, &control.identity_files, dry_run).await;
     }
     let target = node.owner_target()?;
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::RotateCa { dry_run }, BEGIN_DEADLINE).await? {
-        ControlAnswer::Rotates { missed, position } => Ok((missed, position)),
-        ControlAnswer::Refused(refusal) => Err(refusal),
-        _ => Err(mismatched("the owner")),
-    }
+    question::rotate_ca(dry_run).ask(&node.calls, &target, BEGIN_DEADLINE).await?
 }
 
 /// Waits until the rotation that was begun at `position` is over.

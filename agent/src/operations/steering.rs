@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, Term};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 
 use super::clusters::find;
 use crate::cluster::owner;
 use crate::node::Node;
-use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 
 /// How long the owner may take to hand the CAP over: its first lease, the beginning, the next election where the node
@@ -37,9 +35,5 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
         return Ok((done.owner, done.term, gap_ms(done.gap)));
     }
     let target = node.owner_target()?;
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::HandOver { to }, MOVE_DEADLINE).await? {
-        ControlAnswer::HandedOver { owner, term, gap_ms } => Ok((owner, term, gap_ms)),
-        ControlAnswer::Refused(refusal) => Err(refusal),
-        _ => Err(mismatched("the owner")),
-    }
+    question::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?
 }

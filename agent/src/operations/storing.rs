@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, FilesUse, StoredFiles};
+use landfall_proto::message::control::{FilesUse, StoredFiles};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -16,6 +15,7 @@ use crate::keep::replicas::stored::Stored;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::ask;
 use landfall_api::events::Happening;
@@ -42,10 +42,7 @@ async fn stored_at(control: &Parts, member: &Member) -> Result<Vec<StoredFiles>,
         let (part, more) = if member.id == control.node.me {
             control.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
         } else {
-            match ask(&control.node, member, &ControlRequest::Stored(Form, after), STORED_DEADLINE).await? {
-                ControlAnswer::Stored(_, part, more) => (part, more),
-                _ => return Err("sent an answer that does not match the request".to_owned()),
-            }
+            ask(&control.node, member, &question::stored(after), STORED_DEADLINE).await?
         };
         let last = part.last().map(|files| files.vm);
         all.extend(part);

@@ -8,7 +8,6 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
 use landfall_proto::level::Form;
-use landfall_proto::message::control::ControlRequest;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -19,6 +18,7 @@ use crate::decide::silence::{self, ASK_EVERY, Unanswered};
 use crate::decide::{night, notice_text};
 use crate::node::heard;
 use crate::node::peers::first_answer;
+use crate::node::question;
 use crate::vms::parts::Parts;
 
 /// Keeps track of which peers are silent, as long as the agent runs.
@@ -35,7 +35,7 @@ pub async fn watch_peers(agent: Agent) {
             state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
         };
         let asked = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            first_answer(node, peer, &ControlRequest::Clock).await.err()?;
+            first_answer(node, peer, &question::clock()).await.err()?;
             let cap = &peer.list.cap;
             let (since, heard) = (failing.get(cap).copied().unwrap_or(asked_at), heard::anywhere(node, cap).await);
             Some((cap.clone(), since, silence::judge(since, heard, node.outside.clock.wall())))

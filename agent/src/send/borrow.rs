@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::model::DiskSpec;
@@ -22,6 +21,7 @@ use super::record::{PointContent, Record};
 use super::senders::Senders;
 use super::{Line, Sender, room};
 use crate::node::blocking::blocking;
+use crate::node::question;
 use crate::node::targets::control_target;
 
 /// How long the other node may take for one answer.
@@ -120,12 +120,8 @@ impl Sender {
     }
 
     async fn ask(&self, from: &Target, asked: IndexRequest) -> Result<IndexAnswer, String> {
-        let request = ControlRequest::Index(Form, self.primary.vm.id, asked);
-        match self.node.calls.call(from, Alpn::Control, &request, DEADLINE).await.map_err(|error| error.to_string())? {
-            ControlAnswer::Index(_, answer) => Ok(answer),
-            ControlAnswer::Refused(refusal) => Err(refusal.message),
-            _ => Err(unexpected()),
-        }
+        let reply = question::index(self.primary.vm.id, asked).ask(&self.node.calls, from, DEADLINE).await;
+        reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 
 use super::{Line, Sender};
+use crate::node::question;
 
 /// How often the other side is asked: clocks drift by seconds in days, and are set wrong by people at any time.
 const ASK_INTERVAL: Duration = Duration::from_secs(600);
@@ -30,8 +29,8 @@ impl Sender {
         };
         line.clock_asked = Some(asked);
         let target = Target { cap: self.primary.to.clone(), address: member.control, key: Some(member.key) };
-        let answer = self.node.calls.call(&target, Alpn::Control, &ControlRequest::Clock, ASK_DEADLINE).await;
-        let Ok(ControlAnswer::Clock(theirs)) = answer else { return };
+        let answer = question::clock().ask(&self.node.calls, &target, ASK_DEADLINE).await;
+        let Ok(Ok(theirs)) = answer else { return };
         let half = clock.now().since(asked) / 2;
         let ours = clock.wall().0.saturating_sub(u64::try_from(half.as_millis()).unwrap_or(u64::MAX));
         let ahead = i64::try_from(i128::from(theirs.0) - i128::from(ours)).unwrap_or(i64::MAX);

@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, SenderFigures, Traffic};
+use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::model::{Command, Frequency, Primary, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::State;
@@ -22,6 +21,7 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::decide::sender::{self, Step};
 use crate::node::Node;
 use crate::node::changes::Changes;
+use crate::node::question;
 use crate::node::targets::control_target;
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
@@ -349,8 +349,8 @@ impl Senders {
         let (calls, tally) = (self.node.calls.clone(), tally.clone());
         self.node.tasks.spawn(async move {
             let asked = targets.iter().map(|target| async {
-                match calls.call(target, Alpn::Control, &ControlRequest::Figures(vm), FIGURES_DEADLINE).await {
-                    Ok(ControlAnswer::Figures(figures)) => figures.traffic,
+                match question::figures(vm).ask(&calls, target, FIGURES_DEADLINE).await {
+                    Ok(Ok(figures)) => figures.traffic,
                     _ => Traffic::default(),
                 }
             });

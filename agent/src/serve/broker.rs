@@ -5,11 +5,9 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -19,8 +17,10 @@ use crate::decide::placement::{self, PlacementRequest};
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::assignment::{location, replica_of};
+use crate::node::awaiting::await_registered;
 use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
+use crate::node::question;
 use crate::node::sight;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
@@ -149,20 +149,19 @@ async fn forward(
     place: &Place,
 ) -> Result<Option<BrokerAnswer>, Refusal> {
     let target = control_target(&node.state(), leader).ok_or_else(no_quorum)?;
-    let ask = ControlRequest::Place { primary: primary.clone(), place: Box::new(place.clone()) };
+    let question = question::place(primary.clone(), place.clone());
     let mut status = node.consensus.watch_status();
     let answered = tokio::select! {
-        answered = node.calls.call(&target, Alpn::Control, &ask, FORWARD_DEADLINE) => answered,
+        answered = question.ask(&node.calls, &target, FORWARD_DEADLINE) => answered,
         // A dead owner never answers: its successor gets the same request.
         _ = status.wait_for(|status| status.leader != Some(leader)) => return Ok(None),
     };
     match answered {
-        Ok(ControlAnswer::Broker(answer)) => match *answer {
+        Ok(reply) => match reply? {
             BrokerAnswer::Refused(refusal) if Code::of(&refusal) == Some(Code::NoQuorum) => Ok(None),
             answer => Ok(Some(answer)),
         },
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the owner")),
+
         Err(error) => {
             tracing::debug!(%leader, %error, "place not forwarded");
             Ok(Some(BrokerAnswer::Owner { control: target.address }))
@@ -247,21 +246,12 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
 /// Waits until the node that receives `replica` has registered it with its VM service.
 async fn registered(node: &Node, replica: &Replica, position: Position) -> Result<(), Refusal> {
     let Some(term) = node.owner.acting() else { return Err(no_quorum()) };
-    let ask = ControlRequest::AwaitRegistered { term, vm: replica.vm.id, epoch: replica.epoch, position };
-    if replica.receiver() == node.me {
-        return match crate::node::awaiting::await_registered(node, term, replica.vm.id, replica.epoch, position).await {
-            ControlAnswer::Done => Ok(()),
-            ControlAnswer::Refused(refusal) => Err(refusal),
-            _ => Err(mismatched("the node")),
-        };
+    let (vm, epoch, receiver) = (replica.vm.id, replica.epoch, replica.receiver());
+    if receiver == node.me {
+        return await_registered(node, term, vm, epoch, position).await;
     }
-    let target = control_target(&node.state(), replica.receiver()).ok_or_else(no_quorum)?;
-    match node.calls.call(&target, Alpn::Control, &ask, REGISTER_DEADLINE).await {
-        Ok(ControlAnswer::Done) => Ok(()),
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the node")),
-        Err(error) => Err(Refusal::new(Class::Unreachable, "node_unreachable", error.to_string())),
-    }
+    let question = question::await_registered(term, vm, epoch, position);
+    question.ask_member(node, receiver, REGISTER_DEADLINE, "node_unreachable").await
 }
 
 /// The draw of one try: the same request on the same cluster draws the same.

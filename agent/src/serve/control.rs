@@ -111,12 +111,10 @@ impl Parts {
             ControlRequest::Hears => ControlAnswer::Hears(owner::hears(node)),
             ControlRequest::HandOver { to } => change_owner(node, to).await,
             ControlRequest::AwaitRegistered { term, vm, epoch, position } => {
-                await_registered(node, term, vm, epoch, position).await
+                done(await_registered(node, term, vm, epoch, position).await)
             }
             ControlRequest::Run(vm) => ControlAnswer::Run(self.failover.figures_now(vm).await.map(Box::new)),
-            ControlRequest::ResetStatistics(vm) => {
-                self.senders.reset_statistics(vm).map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
-            }
+            ControlRequest::ResetStatistics(vm) => done(self.senders.reset_statistics(vm)),
             ControlRequest::Moved { .. }
             | ControlRequest::Members(_)
             | ControlRequest::HandOff { .. }
@@ -139,7 +137,7 @@ impl Parts {
             ControlRequest::Clock => ControlAnswer::Clock(node.outside.clock.wall()),
             ControlRequest::CouldHoldAddress => owner::could_hold(node),
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.figures(vm).await)),
-            ControlRequest::AwaitSettings(revision) => await_settings(node, revision).await,
+            ControlRequest::AwaitSettings(revision) => done(await_settings(node, revision).await),
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
             ControlRequest::VmsAfter(_, after) => vms_after(node, after),
             ControlRequest::Confirm => confirm(node),
@@ -160,7 +158,7 @@ impl Parts {
             ControlRequest::Seed { vm, folder, import } => self.seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
             ControlRequest::Heard(_, peer) => heard::answer(node, &peer),
-            ControlRequest::Power(_, vm, on) => power(node, vm, on).await,
+            ControlRequest::Power(_, vm, on) => done(node.vms.power(vm, on).await),
             ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, node.vms.notes(vm).await),
             ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,
             ControlRequest::Stored(_, after) => self.stored(after).await,
@@ -236,10 +234,10 @@ fn confirm(node: &Node) -> ControlAnswer {
     }
 }
 
-async fn power(node: &Node, vm: VmId, on: bool) -> ControlAnswer {
-    node.vms.power(vm, on).await.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
-}
-
 fn not_for_members() -> Refusal {
     Refusal::new(Class::Refused, "not_allowed", "only other clusters and joining nodes may send this request")
+}
+
+fn done(outcome: Result<(), Refusal>) -> ControlAnswer {
+    outcome.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }

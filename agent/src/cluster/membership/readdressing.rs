@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Command, Member, MemberList};
 use landfall_proto::redirects::NodeAddresses;
 
 use crate::node::Node;
+use crate::node::question;
 use landfall_api::events::Happening;
 
 /// How often this node compares its addresses with the list, and announces them again.
@@ -114,14 +113,12 @@ async fn announce(node: &Node, list: &MemberList, own: NodeAddresses) -> Option<
         };
     }
     // A node that has moved has no leader, so all are asked. Those that are not the owner remember the addresses.
-    let request = ControlRequest::Propose { request: None, command: Box::new(command) };
+    let question = question::propose(None, command);
     let others = list.members.iter().filter(|member| member.id != node.me);
     let asked = others.map(|member| async {
         let target = Target { cap: list.cap.clone(), address: member.control, key: Some(member.key) };
-        let answer = node.calls.call(&target, Alpn::Control, &request, ANNOUNCE_DEADLINE).await;
-        match answer {
-            Ok(ControlAnswer::Applied { answer, .. }) => answer.err(),
-            Ok(_) => None,
+        match question.ask(&node.calls, &target, ANNOUNCE_DEADLINE).await {
+            Ok(reply) => reply.ok()?.0.err(),
             Err(error) => {
                 tracing::debug!(node = %member.node, %error, "this node's new address is not announced there");
                 None

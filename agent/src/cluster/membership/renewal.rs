@@ -11,7 +11,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::certificate;
 use landfall_proto::id::{Fqdn, MemberId, Position, UnixMillis};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::join::Welcome;
 use landfall_proto::model::{CaLine, Command, Member};
 use landfall_proto::tls::Identity;
@@ -26,6 +26,7 @@ use crate::cluster::owner;
 use crate::decide::renewal;
 use crate::node::Node;
 use crate::node::answers::mismatched;
+use crate::node::question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
@@ -259,19 +260,15 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     );
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
-        let request = ControlRequest::Renew { public_key: public_key.to_vec() };
-        match node.calls.call(&target, Alpn::Control, &request, ISSUE_DEADLINE).await {
+        match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
             // One that does not know the new CA yet still issues with the old one.
-            Ok(ControlAnswer::Renewed(certificate))
-                if trust::expires_at(&certificate, node.cas().newest()).is_some() =>
-            {
+            Ok(Ok(certificate)) if trust::expires_at(&certificate, node.cas().newest()).is_some() => {
                 return Ok(certificate);
             }
-            Ok(ControlAnswer::Renewed(_)) => {
+            Ok(Ok(_)) => {
                 last.message = format!("{} does not know the newest CA yet", member.node);
             }
-            Ok(ControlAnswer::Refused(refusal)) => last = refusal,
-            Ok(_) => last = mismatched("the issuer"),
+            Ok(Err(refusal)) => last = refusal,
             Err(error) => last.message = format!("{}: {error}", member.node),
         }
     }

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{MemberId, NodeName};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{LogMark, MemberList};
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
 use crate::decide::rollback::{self, Asking, Loss, ROLLED_BACK, Remembered, Verdict};
 use crate::node::Node;
+use crate::node::question;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
@@ -93,10 +93,7 @@ async fn one_round(
     let missing = asking.members.iter().filter(|member| !asking.answers.contains_key(member));
     let targets = missing.filter_map(|member| Some((*member, target(node, listed, *member)?)));
     let mut asked: FuturesUnordered<_> = targets
-        .map(|(member, target)| async move {
-            let call = node.calls.call(&target, Alpn::Control, &ControlRequest::Recall, lease / 2);
-            (member, call.await)
-        })
+        .map(|(member, target)| async move { (member, question::recall().ask(&node.calls, &target, lease / 2).await) })
         .collect();
     loop {
         asking.asked_for = node.outside.clock.now().since(begun);
@@ -105,7 +102,7 @@ async fn one_round(
             return verdict;
         }
         match asked.next().await {
-            Some((member, Ok(ControlAnswer::Recalled { noted, led }))) => {
+            Some((member, Ok(Ok((noted, led))))) => {
                 asking.answers.insert(member, Remembered { noted, led });
             }
             Some((member, other)) => tracing::debug!(%member, ?other, "it does not say what it remembers"),

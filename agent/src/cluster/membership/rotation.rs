@@ -9,11 +9,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::certificate::NodeKey;
 use landfall_proto::id::{Fingerprint, MemberId, NodeName, Position, Term};
-use landfall_proto::message::control::{CaKey, ControlAnswer, ControlRequest};
+use landfall_proto::message::control::{CaKey, ControlAnswer};
 use landfall_proto::model::{Command, Member, Succession};
 use landfall_proto::{Class, Refusal, succession};
 use landfall_store::State;
@@ -22,6 +21,8 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::rotation::{self as decided, Step};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
+use crate::node::question::Question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
@@ -51,7 +52,7 @@ pub async fn begin(
     })?;
     let issuers: Vec<Member> = issuers(&state, node.me).cloned().collect();
     if dry_run {
-        let missed = ask_all(node, &state, &issuers, &ControlRequest::Probe).await;
+        let missed = ask_all(node, &state, &issuers, &question::probe()).await;
         decided::check_issuers(issuers.len() + 1, &missed)?;
         return Ok((missed, state.applied));
     }
@@ -61,8 +62,7 @@ pub async fn begin(
     let key = CaKey(next.pkcs8().to_vec());
     identity_files.promote_next(state.ca.line.present())?;
     identity_files.retain_next(&key)?;
-    let request = ControlRequest::KeepCa { term, step: Box::new(step.clone()), key };
-    let missed = ask_all(node, &state, &issuers, &request).await;
+    let missed = ask_all(node, &state, &issuers, &question::keep_ca(term, step.clone(), key)).await;
     decided::check_issuers(issuers.len() + 1, &missed)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
     let message = format!("the CA {} starts to replace {}", next.fingerprint(), present.fingerprint());
@@ -78,16 +78,13 @@ pub fn nothing_to_finish() -> Refusal {
 }
 
 /// Asks all of `members` at the same time; returns which have not done it.
-async fn ask_all(node: &Node, state: &State, members: &[Member], request: &ControlRequest) -> Vec<NodeName> {
+async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Question<A>) -> Vec<NodeName> {
     let asked = members.iter().map(|member| async {
         let target = control_target(state, member.id)?;
-        match node.calls.call(&target, Alpn::Control, request, KEEP_DEADLINE).await {
-            Ok(ControlAnswer::Done | ControlAnswer::Alive { .. }) => None,
-            answer => {
-                tracing::debug!(node = %member.node, ?answer, "no part in the rotation of the CA");
-                Some(member.node.clone())
-            }
-        }
+        let refusal =
+            question.ask(&node.calls, &target, KEEP_DEADLINE).await.unwrap_or_else(|error| Err(error.into())).err()?;
+        tracing::debug!(node = %member.node, %refusal, "no part in the rotation of the CA");
+        Some(member.node.clone())
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
@@ -139,11 +136,9 @@ pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -
 /// Gets the key of the newest CA from another issuer, and keeps it; the CA, where one of them has it.
 pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
     let (state, line) = (node.state(), node.cas());
-    let request = ControlRequest::AskCa(ca_fingerprint(line.newest()));
+    let question = question::ca_key(ca_fingerprint(line.newest()));
     for member in issuers(&state, node.me) {
-        let Some(target) = control_target(&state, member.id) else { continue };
-        let answer = node.calls.call(&target, Alpn::Control, &request, KEEP_DEADLINE).await;
-        if let Ok(ControlAnswer::CaKey(key)) = answer
+        if let Some(key) = question.answer_of(node, member.id, KEEP_DEADLINE).await
             && NodeKey::from_pkcs8(&key.0).is_ok()
             && let Ok(authority) = Authority::from_parts(&key.0, line.newest())
         {

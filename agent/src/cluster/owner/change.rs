@@ -11,9 +11,7 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, Term};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
@@ -24,6 +22,7 @@ use crate::decide::voters;
 use crate::node::Node;
 use crate::node::lease::orders::Order;
 use crate::node::no_quorum::no_quorum;
+use crate::node::question;
 use crate::node::sight;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
@@ -101,8 +100,8 @@ async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
         let acts = match &target {
             None => node.owner.acting() >= Some(term),
             Some(target) => {
-                let asked = node.calls.call(target, Alpn::Control, &ControlRequest::Confirm, ACTS_DEADLINE).await;
-                matches!(asked, Ok(ControlAnswer::Confirmed { term: acting, .. }) if acting >= term)
+                let asked = question::confirm().ask(&node.calls, target, ACTS_DEADLINE).await;
+                matches!(asked, Ok(Ok((acting, _))) if acting >= term)
             }
         };
         if acts {

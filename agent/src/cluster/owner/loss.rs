@@ -10,9 +10,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::MemberId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, StagingFaults};
+use landfall_proto::message::control::StagingFaults;
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::seam::Time;
 use landfall_store::State;
@@ -26,6 +25,7 @@ use crate::decide::rehoming::{self, Nodes, Patience, Rehome, Unable};
 use crate::node::Node;
 use crate::node::assignment;
 use crate::node::peers;
+use crate::node::question;
 use crate::node::reach;
 use crate::node::sight;
 use crate::node::targets::control_target;
@@ -81,7 +81,7 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
         publish(&node, &state, &watch, &down);
         for member in storage.due(now, &state, &live) {
             let (node, state) = (node.clone(), Arc::clone(&state));
-            let faults = async move { staging_faults(&node, &state, member).await };
+            let faults = async move { staging_faults(&node, member).await };
             questions.push(faults.map(move |faults| Answer::Receiver { member, faults }).boxed());
         }
         let patience =
@@ -129,9 +129,7 @@ async fn ask(node: &Node, suspect: MemberId, live: &BTreeMap<MemberId, bool>) ->
     let direct = reach::probe(node, suspect);
     let proxies = node_loss::proxies(node.me, suspect, live);
     let others = proxies.into_iter().filter_map(|proxy| control_target(&state, proxy)).map(|target| async move {
-        let request = ControlRequest::ProbeFor(suspect);
-        let call = node.calls.call(&target, Alpn::Control, &request, PROBE_DEADLINE);
-        matches!(call.await, Ok(ControlAnswer::Reached(true)))
+        matches!(question::probe_for(suspect).ask(&node.calls, &target, PROBE_DEADLINE).await, Ok(Ok(true)))
     });
     let (direct, others) = tokio::join!(direct, join_all(others));
     direct || others.contains(&true)
@@ -191,12 +189,8 @@ fn with_copies(state: &State) -> impl Iterator<Item = MemberId> {
 }
 
 /// What `member` says that it cannot stage. One that does not answer is gossip's business, not this one's.
-async fn staging_faults(node: &Node, state: &State, member: MemberId) -> StagingFaults {
-    let Some(target) = control_target(state, member) else { return StagingFaults::default() };
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::Probe, PROBE_DEADLINE).await {
-        Ok(ControlAnswer::Alive { faults }) => faults,
-        _ => StagingFaults::default(),
-    }
+async fn staging_faults(node: &Node, member: MemberId) -> StagingFaults {
+    question::probe().answer_of(node, member, PROBE_DEADLINE).await.unwrap_or_default()
 }
 
 async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome, notices: &Notices) {
@@ -229,7 +223,7 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
                 let (node, primary) = (node.clone(), replica.primary.clone());
                 let announced = Arc::clone(&state);
                 let sent = notices.send(async move {
-                    peers::announce_moved(&node, &announced, &primary, peers::moved(vm, at)).await;
+                    peers::announce_moved(&node, &announced, &primary, question::moved(vm, at)).await;
                 });
                 if !sent {
                     tracing::info!(%vm, "too many notices are under way: the primary asks the CAP instead");

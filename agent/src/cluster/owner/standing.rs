@@ -13,12 +13,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use landfall_proto::alpn::Alpn;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use tokio::time::sleep;
 
 use crate::decide::standing::{self, Ballot, Hearing, Wait};
 use crate::node::Node;
+use crate::node::question;
 use crate::node::targets::control_target;
 
 /// How often a node that hears no leader asks the others, in one lease. Elections begin a quarter of a lease after the
@@ -101,14 +100,11 @@ async fn ask(node: &Node, hearing: &mut Hearing, lease: Duration) -> bool {
     let others = hearing.voters.iter().copied().filter(|voter| *voter != node.me);
     let mut asked: FuturesUnordered<_> = others
         .filter_map(|voter| Some((voter, control_target(&state, voter)?)))
-        .map(|(voter, target)| async move {
-            let call = node.calls.call(&target, Alpn::Control, &ControlRequest::Hears, lease / 4);
-            (voter, call.await)
-        })
+        .map(|(voter, target)| async move { (voter, question::hears().ask(&node.calls, &target, lease / 4).await) })
         .collect();
     while let Some((voter, answer)) = asked.next().await {
         match answer {
-            Ok(ControlAnswer::Hears(hears)) => drop(hearing.answers.insert(voter, hears)),
+            Ok(Ok(hears)) => drop(hearing.answers.insert(voter, hears)),
             Ok(_) => {}
             Err(error) => {
                 if let Some(other) = state.members.get(&voter) {

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,7 +15,7 @@ use crate::cap_address::AddressState;
 use crate::cluster::owner;
 use crate::decide::succession::{self, Heir};
 use crate::node::Node;
-use crate::node::targets::control_target;
+use crate::node::question;
 use landfall_api::events::Happening;
 
 /// How long another node may take to say whether it could have the address.
@@ -59,13 +58,9 @@ pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node
 
 /// The nodes that can own the CAP, and say that they could have the address.
 async fn who_could(node: &Node) -> Vec<Heir> {
-    let state = node.state();
     let able: Vec<_> = owner::heirs(node).into_iter().filter(|heir| succession::check_able(heir).is_ok()).collect();
     let asked = able.iter().map(|heir| async {
-        let Some(target) = control_target(&state, heir.member) else { return false };
-        let request = ControlRequest::CouldHoldAddress;
-        let call = node.calls.call::<_, ControlAnswer>(&target, Alpn::Control, &request, ASK_DEADLINE);
-        matches!(call.await, Ok(ControlAnswer::Done))
+        question::could_hold_address().answer_of(node, heir.member, ASK_DEADLINE).await.is_some()
     });
     let could = futures_util::future::join_all(asked).await;
     able.into_iter().zip(could).filter(|(_, could)| *could).map(|(heir, _)| heir).collect()

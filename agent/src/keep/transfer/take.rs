@@ -12,7 +12,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, ProofFigures};
+use landfall_proto::message::control::ProofFigures;
 use landfall_proto::message::data::{
     CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello,
 };
@@ -26,7 +26,8 @@ use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
-use crate::node::targets::{control_target, data_target};
+use crate::node::question;
+use crate::node::targets::data_target;
 use landfall_api::events::Happening;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::{Import, Manifest, Similar};
@@ -197,15 +198,8 @@ impl Copying<'_> {
     }
 
     async fn proof(&self, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
-        let (state, holder) = (self.node.state(), self.replica.holder);
-        let target = control_target(&state, holder).ok_or_else(|| Refusal::not_found("node", "the holder"))?;
-        let request = ControlRequest::Prove { vm: self.replica.vm.id, point: Some(point), begin };
-        match self.node.calls.call(&target, Alpn::Control, &request, STALL).await {
-            Ok(ControlAnswer::Proof(figures)) => Ok(figures),
-            Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-            Ok(_) => Err(mismatched("the holder")),
-            Err(error) => Err(Refusal::new(Class::Unreachable, "copy_broken", error.to_string())),
-        }
+        let holder = self.replica.holder;
+        question::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, STALL, "copy_broken").await
     }
 
     /// Says which points are damaged here because they were where they came from.

@@ -38,7 +38,7 @@ pub(crate) async fn prepare(
     }
     let promotion = state.promotions.get(&vm).ok_or_else(|| nothing(vm))?;
     let node = name(state, promotion.holder);
-    let answers = figures(control, state, promotion.holder, vm).await.is_some();
+    let answers = figures(control, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
         plan.steps.push("stop the VM, discard what it wrote, and continue replication".to_owned());

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
-use crate::node::answers::mismatched;
-use crate::node::targets::control_target;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use landfall_api::shapes::failover::FailoverPlan;
@@ -39,7 +36,7 @@ pub(crate) async fn prepare(
 pub(crate) async fn discard(control: &Parts, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = named(branch)?;
     let keeper = keeper(control, vm, id).await?;
-    if ask(control, keeper, ControlRequest::DropBranch { vm, id, look: false }, REMOVE_DEADLINE).await? {
+    if ask(control, keeper, vm, id, false).await? {
         return Ok(());
     }
     Err(unknown(id))
@@ -61,30 +58,21 @@ fn unknown(id: PromotionId) -> Refusal {
 async fn keeper(control: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
     let state = control.node.state();
     for member in state.members.values().filter(|member| !member.witness) {
-        let look = ControlRequest::DropBranch { vm, id, look: true };
-        if ask(control, member.id, look, CHECK_DEADLINE).await.unwrap_or(false) {
+        if ask(control, member.id, vm, id, true).await.unwrap_or(false) {
             return Ok(member.id);
         }
     }
     Err(unknown(id))
 }
 
-/// Whether a node has done it, or keeps the branch.
-async fn ask(control: &Parts, member: MemberId, request: ControlRequest, deadline: Duration) -> Result<bool, Refusal> {
-    let node = &control.node;
-    let answer = if member == node.me {
-        let ControlRequest::DropBranch { vm, id, look } = request else { return Ok(false) };
+/// Whether a node has removed the branch; with `look`, whether it keeps it.
+async fn ask(control: &Parts, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
+    if member == control.node.me {
         return control.replicas.drop_branch(vm, id, look).await;
-    } else {
-        let target = control_target(&node.state(), member);
-        let target = target.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-        node.calls.call(&target, Alpn::Control, &request, deadline).await
-    };
-    match answer {
-        Ok(ControlAnswer::Done) => Ok(true),
-        Ok(ControlAnswer::Refused(refusal)) if refusal.class == Class::NotFound => Ok(false),
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the node")),
-        Err(error) => Err(Refusal::new(Class::Unreachable, "node_unreachable", error.to_string())),
+    }
+    let deadline = if look { CHECK_DEADLINE } else { REMOVE_DEADLINE };
+    match question::drop_branch(vm, id, look).ask_member(&control.node, member, deadline, "node_unreachable").await {
+        Err(refusal) if refusal.class == Class::NotFound => Ok(false),
+        answer => answer.map(|()| true),
     }
 }

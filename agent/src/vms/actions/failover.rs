@@ -278,7 +278,7 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
     prepared.blockers.extend(at_rest(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
         if request.dry_run {
-            prepared.plan.warnings.extend(rehearsal::here(&control.node, state, replica).await);
+            prepared.plan.warnings.extend(rehearsal::here(&control.node, replica).await);
         }
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }

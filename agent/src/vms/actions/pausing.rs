@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use crate::node::targets::control_target;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{committed_names, name, resolve};
@@ -38,7 +36,7 @@ pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusa
     let state = node.state();
     if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
         let (tasks, node) = (node.tasks.clone(), node.clone());
-        tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, ControlRequest::Resumed(id)).await });
+        tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, question::resumed(id)).await });
     }
     show(control, &id.into()).await
 }
@@ -63,19 +61,11 @@ pub async fn reset_statistics(control: &Parts, vm: &VmSelector) -> Result<VmDeta
         control.senders.reset_statistics(id)?;
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
-        let ask = ControlRequest::ResetStatistics(id);
-        match node.calls.call(&target, Alpn::Control, &ask, SENDER_DEADLINE).await {
-            Ok(ControlAnswer::Done) => {}
-            Ok(ControlAnswer::Refused(refusal)) => return Err(refusal),
-            Ok(_) => {
-                return Err(mismatched("the sender"));
-            }
-            Err(error) => {
-                let message = format!("{}, which sends it, does not answer: {error}", name(&state, sender));
-                return Err(Refusal::new(Class::Unreachable, "sender_unreachable", message)
-                    .remedy("`landfall node list` shows its state"));
-            }
-        }
+        question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
+            let message = format!("{}, which sends it, does not answer: {error}", name(&state, sender));
+            Refusal::new(Class::Unreachable, "sender_unreachable", message)
+                .remedy("`landfall node list` shows its state")
+        })??;
     }
     record_event(control, id, "statistics_reset", "has new statistics, which start at zero");
     show(control, &id.into()).await

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -12,7 +10,8 @@ use landfall_store::State;
 use crate::decide::failover::obstacles;
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
-use crate::vms::status::census::{ask, name};
+use crate::node::notes;
+use crate::vms::status::census::name;
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_vm::instant::Note;
 use landfall_vm::naming;
@@ -70,7 +69,7 @@ pub(crate) async fn prepare_there(
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }
-    let (notes, there) = tokio::join!(sender_notes(node, state, primary), ask_there(node, state, primary));
+    let (notes, there) = tokio::join!(sender_notes(node, primary), ask_there(node, state, primary));
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));
     match there {
@@ -85,18 +84,15 @@ pub(crate) async fn prepare_there(
 
 /// What the service of the node that has the VM notes of it. If that is not known in time, the node checks it itself
 /// before it stops the VM.
-async fn sender_notes(node: &Node, state: &State, primary: &Primary) -> Vec<Note> {
-    let vm = Some(primary.vm.id);
-    let live = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true));
-    match live.and_then(|sender| state.members.get(&sender)) {
-        Some(member) if member.id == node.me => {
-            let now = async { node.vms.service()?.obstacles(primary.vm.id).await };
+async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
+    let vm = primary.vm.id;
+    match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true)) {
+        // Its own service can be asked for the VM's state of this moment.
+        Some(sender) if sender == node.me => {
+            let now = async { node.vms.service()?.obstacles(vm).await };
             tokio::time::timeout(NOTES_DEADLINE, now).await.ok().and_then(Result::ok).unwrap_or_default()
         }
-        Some(member) => match ask(node, member, &ControlRequest::Notes(Form, vm), NOTES_DEADLINE).await {
-            Ok(ControlAnswer::Notes(_, notes)) => notes,
-            _ => Vec::new(),
-        },
+        Some(sender) => notes::of_member(node, sender, Some(vm), NOTES_DEADLINE).await,
         None => Vec::new(),
     }
 }

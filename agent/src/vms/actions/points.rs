@@ -3,16 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{
-    self, ControlAnswer, ControlRequest, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState,
-};
+use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState};
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
-use crate::node::answers::mismatched;
-use crate::node::targets::control_target;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{copies, figures, name, newest, resolve};
 use landfall_api::shapes::point::{
@@ -81,7 +77,7 @@ pub(crate) async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId,
             .remedy("run the command in the replica's cluster, which has the recovery points")
     })?;
     let member = replica.receiver();
-    let holder = figures(control, &state, member, id).await.and_then(|figures| figures.holder);
+    let holder = figures(control, member, id).await.and_then(|figures| figures.holder);
     let holder = holder.ok_or_else(|| {
         let node = name(&state, member);
         Refusal::new(Class::Unreachable, "holder_unreachable", format!("{node}, which receives it, does not answer"))
@@ -113,21 +109,12 @@ pub async fn export(control: &Parts, vm: &VmSelector, request: PointExport) -> R
             Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")
         })?;
     let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
-    let ask = ControlRequest::Export { vm: id, point: Some(point.sequence), folder };
+
     let files = if member == node.me {
         let exported = timeout(deadline, control.replicas.export(id, Some(point.sequence), request.dir.clone()));
         exported.await.map_err(|_| slow_export())??.files
     } else {
-        let state = node.state();
-        let target = control_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-        match node.calls.call(&target, Alpn::Control, &ask, deadline).await {
-            Ok(ControlAnswer::Exported { files, .. }) => files,
-            Ok(ControlAnswer::Refused(refusal)) => return Err(refusal),
-            Ok(_) => {
-                return Err(mismatched("the holder"));
-            }
-            Err(error) => return Err(Refusal::new(Class::Unreachable, "holder_unreachable", error.to_string())),
-        }
+        question::export(id, point.sequence, folder).ask_member(node, member, deadline, "holder_unreachable").await?
     };
     let files = files
         .into_iter()
@@ -160,17 +147,8 @@ pub async fn diff(control: &Parts, vm: &VmSelector, request: PointDiff) -> Resul
     let disks = if member == node.me {
         control.replicas.difference(id, from, to, limit).await?
     } else {
-        let target = control_target(&node.state(), member);
-        let target = target.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-        let ask = ControlRequest::Difference { vm: id, from, to, limit };
-        match node.calls.call(&target, Alpn::Control, &ask, EXPORT_DEADLINE).await {
-            Ok(ControlAnswer::Difference(disks)) => disks,
-            Ok(ControlAnswer::Refused(refusal)) => return Err(refusal),
-            Ok(_) => {
-                return Err(mismatched("the holder"));
-            }
-            Err(error) => return Err(Refusal::new(Class::Unreachable, "holder_unreachable", error.to_string())),
-        }
+        let question = question::difference(id, from, to, limit);
+        question.ask_member(node, member, EXPORT_DEADLINE, "holder_unreachable").await?
     };
     let shown = |disk: control::DiskDifference| {
         let ranges = disk.ranges.into_iter().map(|(offset, bytes)| ByteRange { offset, bytes }).collect();

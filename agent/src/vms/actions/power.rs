@@ -5,15 +5,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::{VmPower, VmSelector, VmState};
-use landfall_proto::alpn::Alpn;
-use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, LocalVm};
+use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
 use crate::decide::night;
 use crate::node::Node;
+use crate::node::question;
 use crate::node::targets::control_target;
 use crate::vms::status::census::{of_node, resolve};
 
@@ -71,10 +70,7 @@ async fn set_at(node: &Node, member: &Member, local: &LocalVm, on: bool) -> Resu
     } else {
         let target =
             control_target(&node.state(), member.id).ok_or_else(|| Refusal::not_found("node", member.node.as_str()))?;
-        let answer = node.calls.call(&target, Alpn::Control, &ControlRequest::Power(Form, uuid, on), DEADLINE).await?;
-        if let ControlAnswer::Refused(refusal) = answer {
-            return Err(refusal);
-        }
+        question::power(uuid, on).ask(&node.calls, &target, DEADLINE).await??;
     }
     let (vm_state, word) = if on { (VmState::Running, "started") } else { (VmState::Stopped, "stopped") };
     node.events

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, Point, PointState, ProofFigures};
+use landfall_proto::message::control::{Point, PointState, ProofFigures};
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
 use super::points::{holder_of, point_of};
-use crate::node::answers::mismatched;
-use crate::node::targets::control_target;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
@@ -126,15 +124,7 @@ async fn ask(control: &Parts, vm: VmId, member: MemberId, point: u64, begin: boo
     if member == node.me {
         return Box::pin(control.replicas.prove(vm, Some(point), begin)).await;
     }
-    let state = node.state();
-    let target = control_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-    let request = ControlRequest::Prove { vm, point: Some(point), begin };
-    match node.calls.call(&target, Alpn::Control, &request, FIGURES_DEADLINE).await {
-        Ok(ControlAnswer::Proof(figures)) => Ok(figures),
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the holder")),
-        Err(error) => Err(Refusal::new(Class::Unreachable, "holder_unreachable", error.to_string())),
-    }
+    question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, "holder_unreachable").await
 }
 
 /// How long a failover waits for its point to be read where no other time was given.

@@ -1,14 +1,13 @@
 //! `failover reverse` and `failover resolve`: what they would do, and what stands in their way.
 
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{FailoverStep, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::failover::ask_to_keep;
-use crate::node::answers::mismatched;
 use crate::node::peers;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use landfall_api::shapes::failover::FailoverPlan;
@@ -146,7 +145,7 @@ pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Resul
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(ControlAnswer::Runs(_)) = peers::first_answer(&control.node, peer, &ControlRequest::Runs(vm)).await
+        && let Ok(Ok(_)) = peers::first_answer(&control.node, peer, &question::runs(vm)).await
     {
         let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, "other_site_answers", message)
@@ -164,19 +163,8 @@ pub(crate) async fn ask_to_give_up(control: &Parts, state: &State, vm: VmId) -> 
     let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    let ask = |request: ControlRequest| {
-        let node = control.node.clone();
-        async move { peers::first_answer(&node, peer, &request).await }
-    };
+
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
-    for request in [ControlRequest::Branch { vm, id, parent, point }, ControlRequest::GiveUp { vm, id }] {
-        match ask(request).await? {
-            ControlAnswer::Done => {}
-            ControlAnswer::Refused(refusal) => return Err(refusal),
-            _ => {
-                return Err(mismatched("the peer"));
-            }
-        }
-    }
-    Ok(())
+    peers::first_answer(&control.node, peer, &question::branch(vm, id, parent, point)).await??;
+    peers::first_answer(&control.node, peer, &question::give_up(vm, id)).await?
 }

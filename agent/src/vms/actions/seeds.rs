@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{MemberId, Root, UnixMillis, VmId};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
-use crate::node::answers::mismatched;
-use crate::node::targets::control_target;
+use crate::node::question;
 use crate::send::seed;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{census, name, resolve};
@@ -59,15 +56,7 @@ async fn done(
         })??;
         return Ok((seed.taken_at, seed.files()));
     }
-    let target = control_target(&node.state(), member);
-    let target = target.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-    let ask = ControlRequest::Seed { vm, folder, import };
-    match node.calls.call(&target, Alpn::Control, &ask, deadline).await {
-        Ok(ControlAnswer::Seeded { taken_at, files, .. }) => Ok((taken_at, files)),
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal),
-        Ok(_) => Err(mismatched("the node")),
-        Err(error) => Err(Refusal::new(Class::Unreachable, "node_unreachable", error.to_string())),
-    }
+    question::seed(vm, folder, import).ask_member(node, member, deadline, "node_unreachable").await
 }
 
 /// The node that receives the replica.

@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
-use landfall_proto::message::control::{
-    ControlAnswer, ControlRequest, HandOffRequest, HolderFigures, PointState, RunFigures,
-};
+use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
 use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, PromotionId, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::failover::not_running;
-use crate::node::targets::control_target;
+use crate::node::question;
 use crate::node::vm_list;
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
@@ -109,11 +106,8 @@ pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Res
     if replica.holder == node.me {
         return control.replicas.figures(vm).await.ok_or_else(silent);
     }
-    let target = control_target(state, replica.holder).ok_or_else(silent)?;
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::Figures(vm), ASK_DEADLINE).await {
-        Ok(ControlAnswer::Figures(figures)) => figures.holder.ok_or_else(silent),
-        _ => Err(silent()),
-    }
+    let figures = question::figures(vm).answer_of(node, replica.holder, ASK_DEADLINE).await;
+    figures.and_then(|figures| figures.holder).ok_or_else(silent)
 }
 
 /// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` where it does not answer.
@@ -128,11 +122,7 @@ pub async fn run_figures(
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let silent = || Refusal::new(Class::Unreachable, "node_silent", format!("{} does not answer", name()));
-    let target = control_target(state, member).ok_or_else(silent)?;
-    match control.node.calls.call(&target, Alpn::Control, &ControlRequest::Run(vm), ASK_DEADLINE).await {
-        Ok(ControlAnswer::Run(figures)) => Ok(figures.map(|figures| *figures)),
-        _ => Err(silent()),
-    }
+    question::run(vm).answer_of(&control.node, member, ASK_DEADLINE).await.ok_or_else(silent)
 }
 
 /// What keeps a replica from being started where it is held. A test shows that it can be, though perhaps without

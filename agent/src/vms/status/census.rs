@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{
-    ControlAnswer, ControlRequest, Figures, HolderFigures, LocalVm, Point, PointState,
-};
+use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
 use landfall_proto::model::{Member, Replica};
 use landfall_store::State;
 
 use crate::gossip::programs;
 use crate::node::Node;
+use crate::node::question;
+use crate::node::question::Question;
 use crate::node::targets::control_target;
 use crate::node::vm_list;
 use crate::vms::parts::Parts;
@@ -44,20 +43,19 @@ pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>
 
 /// What `member` answers to what agents of the first release do not know, or why it says nothing. Nobody waits for a node
 /// that is seen to be gone.
-pub(crate) async fn ask(
+pub(crate) async fn ask<A>(
     node: &Node,
     member: &Member,
-    request: &ControlRequest,
+    question: &Question<A>,
     deadline: Duration,
-) -> Result<ControlAnswer, String> {
+) -> Result<A, String> {
     let silent = || "does not answer".to_owned();
     if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
         return Err(silent());
     }
     let target = control_target(&node.state(), member.id).ok_or_else(silent)?;
-    match node.calls.call(&target, Alpn::Control, request, deadline).await {
-        Ok(ControlAnswer::Refused(refusal)) => Err(refusal.message),
-        Ok(answer) => Ok(answer),
+    match question.ask(&node.calls, &target, deadline).await {
+        Ok(reply) => reply.map_err(|refusal| refusal.message),
         Err(CallError::TooOld { speaks, .. }) => {
             let programs = programs(&node.state(), &node.view.borrow());
             let version = programs.into_iter().find(|program| program.node == member.node);
@@ -132,16 +130,12 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
 }
 
 /// What `member` knows of `vm`; `None` where it does not answer.
-pub(crate) async fn figures(control: &Parts, state: &State, member: MemberId, vm: VmId) -> Option<Figures> {
+pub(crate) async fn figures(control: &Parts, member: MemberId, vm: VmId) -> Option<Figures> {
     let node = &control.node;
     if member == node.me {
         return Some(control.figures(vm).await);
     }
-    let target = control_target(state, member)?;
-    match node.calls.call(&target, Alpn::Control, &ControlRequest::Figures(vm), FIGURES_DEADLINE).await {
-        Ok(ControlAnswer::Figures(figures)) => Some(*figures),
-        _ => None,
-    }
+    question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
 }
 
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
@@ -156,8 +150,7 @@ pub(crate) async fn figures_of_copies(control: &Parts, state: &State, replica: &
     let view = control.node.view.borrow().clone();
     let up = |member: MemberId| member == control.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
-    let asked =
-        others.map(|member| async move { Some((member, figures(control, state, member, replica.vm.id).await?)) });
+    let asked = others.map(|member| async move { Some((member, figures(control, member, replica.vm.id).await?)) });
     join_all(asked).await.into_iter().flatten().collect()
 }
 

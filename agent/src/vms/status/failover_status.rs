@@ -57,7 +57,7 @@ pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
         fault: None,
     };
     let at = describe(&state, &mut status);
-    let copy_at = async |member| census::figures(control, &state, member, vm).await.and_then(|figures| figures.holder);
+    let copy_at = async |member| census::figures(control, member, vm).await.and_then(|figures| figures.holder);
     let receiver = state.replicas.get(&vm).map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,

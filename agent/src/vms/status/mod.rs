@@ -95,7 +95,7 @@ pub(crate) async fn primary_status(
     primary: &Primary,
 ) -> (VmStatus, Option<SenderFigures>) {
     let sender = match primary.sender {
-        Some(member) => figures(control, state, member, primary.vm.id).await.and_then(|figures| figures.sender),
+        Some(member) => figures(control, member, primary.vm.id).await.and_then(|figures| figures.sender),
         None => None,
     };
     let now = control.node.outside.clock.wall();
@@ -140,7 +140,7 @@ pub(crate) async fn primary_status(
 }
 
 async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (VmStatus, Option<HolderFigures>) {
-    let asked = figures(control, state, replica.receiver(), replica.vm.id);
+    let asked = figures(control, replica.receiver(), replica.vm.id);
     let (holder, copies, run) = tokio::join!(
         asked,
         figures_of_copies(control, state, replica),

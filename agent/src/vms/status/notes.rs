@@ -6,16 +6,16 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::{Form, Level};
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::level::Level;
 use landfall_proto::model::Primary;
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::BOOT_FILES;
 
-use super::census::{ask, committed_names};
+use super::census::committed_names;
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
+use crate::node::notes;
 
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_millis(1_500);
@@ -26,15 +26,7 @@ const ASKED_AT_A_TIME: usize = 16;
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
     let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
-        let notes = if member.id == node.me {
-            tokio::time::timeout(DEADLINE, node.vms.notes(vm)).await.unwrap_or_default()
-        } else if let Ok(ControlAnswer::Notes(_, notes)) =
-            ask(node, member, &ControlRequest::Notes(Form, vm), DEADLINE).await
-        {
-            notes
-        } else {
-            Vec::new()
-        };
+        let notes = notes::of_member(node, member.id, vm, DEADLINE).await;
         notes.into_iter().map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
     });
     join_all(asked).await.concat()

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::Form;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest, LocalImage, VmFiles};
+use landfall_proto::message::control::{LocalImage, VmFiles};
 use landfall_proto::model::Member;
 
 use super::census::ask;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use landfall_api::shapes::places::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;
@@ -23,10 +23,7 @@ async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles,
     if member.id == control.node.me {
         return Ok(control.replicas.files_of(vm).await);
     }
-    match ask(&control.node, member, &ControlRequest::Files(Form, vm), FILES_DEADLINE).await? {
-        ControlAnswer::Files(_, files) => Ok(*files),
-        _ => Err("sent an answer that does not match the request".to_owned()),
-    }
+    ask(&control.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
 /// The images that `vm` uses at `node`; none where that cannot say.

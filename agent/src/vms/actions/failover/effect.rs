@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -12,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::failover::there::{There, ask_there};
 use crate::failover::{is_starting, test_vm};
 use crate::node::peers::first_answer;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::failover_status::{lists, status_of};
 use landfall_api::shapes::failure::ErrorBody;
@@ -97,7 +97,7 @@ async fn runs_at_primary(control: &Parts, state: &State, vm: VmId) -> bool {
     let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
         return false;
     };
-    matches!(first_answer(&control.node, peer, &ControlRequest::Runs(vm)).await, Ok(ControlAnswer::Runs(Some(true))))
+    matches!(first_answer(&control.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
 }
 
 /// What a planned failover still lacks: that the VM runs at the other cluster. Refused where it runs here again.

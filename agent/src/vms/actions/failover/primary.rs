@@ -1,6 +1,5 @@
 //! Whether the VM may still run at its own site: then an unplanned failover would make it run twice.
 
-use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -10,6 +9,7 @@ use super::Prepared;
 use crate::decide::silence;
 use crate::node::heard::is_heard;
 use crate::node::peers;
+use crate::node::question;
 use crate::vms::parts::Parts;
 
 /// Asks the primary's site, and puts what that shows into the plan.
@@ -17,13 +17,11 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let found = match peers::first_answer(&control.node, peer, &ControlRequest::Runs(replica.vm.id)).await {
-        Ok(ControlAnswer::Runs(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
-        Ok(ControlAnswer::Runs(Some(true))) => {
-            Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
-                .remedy("run `landfall failover planned VM` in the primary's cluster; with --force, the VM runs twice"))
-        }
-        Ok(ControlAnswer::Runs(Some(false))) => {
+    let found = match peers::first_answer(&control.node, peer, &question::runs(replica.vm.id)).await {
+        Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
+        Ok(Ok(Some(true))) => Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
+            .remedy("run `landfall failover planned VM` in the primary's cluster; with --force, the VM runs twice")),
+        Ok(Ok(Some(false))) => {
             Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
         }
         Ok(_) => Ok(format!("{site} answers, but cannot say whether the VM runs")),

@@ -1,0 +1,20 @@
+//! What the VM service of one member notes.
+
+use std::time::Duration;
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_vm::instant::Note;
+use tokio::time::timeout;
+
+use super::{Node, question};
+
+/// The notes of `member` on `vm`, or its findings if no VM is given. Empty if it is gone or does not answer in time.
+pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
+    if member == node.me {
+        return timeout(deadline, node.vms.notes(vm)).await.unwrap_or_default();
+    }
+    if node.view.borrow().get(&member).is_some_and(|seen| !seen.live) {
+        return Vec::new();
+    }
+    question::notes(vm).answer_of(node, member, deadline).await.unwrap_or_default()
+}

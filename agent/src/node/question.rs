@@ -1,0 +1,172 @@
+//! The control requests, each with the type of its answer. Only this file matches an answer against its request.
+
+use std::time::Duration;
+
+use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::{CallError, Calls};
+use landfall_proto::endpoint::Target;
+use landfall_proto::id::{
+    Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, RequestId, Revision, Root, Term, UnixMillis, VmId,
+};
+use landfall_proto::level::Form;
+use landfall_proto::message::broker::{BrokerAnswer, Location, Place};
+use landfall_proto::message::control::{
+    CaKey, ControlAnswer, ControlRequest, DiskDifference, Figures, HandOffRequest, LocalVm, News, ProofFigures, Reach,
+    RunFigures, StagingFaults, StoredFiles, VmFiles,
+};
+use landfall_proto::message::index::{IndexAnswer, IndexRequest};
+use landfall_proto::message::reading::Note;
+use landfall_proto::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
+use landfall_proto::{Class, Refusal};
+
+use super::Node;
+use super::targets::control_target;
+
+/// What the other node has said: the answer, or its refusal.
+pub type Reply<A> = Result<A, Refusal>;
+
+/// The disks of an export or a seed: name, size in bytes, and root.
+type Disks = Vec<(String, u64, Root)>;
+
+/// A control request whose answer is an `A`.
+pub struct Question<A> {
+    request: ControlRequest,
+    read: fn(ControlAnswer) -> Option<A>,
+}
+
+impl<A> Question<A> {
+    /// Asks the agent at `to`. An answer of another kind is a breach of the protocol.
+    pub async fn ask(&self, calls: &Calls, to: &Target, deadline: Duration) -> Result<Reply<A>, CallError> {
+        self.reply(calls.call(to, Alpn::Control, &self.request, deadline).await?)
+    }
+
+    /// Asks a member of this cluster. If it does not answer, the refusal has the code `unreachable`.
+    pub async fn ask_member(
+        &self,
+        node: &Node,
+        member: MemberId,
+        deadline: Duration,
+        unreachable: &'static str,
+    ) -> Result<A, Refusal> {
+        let target = control_target(&node.state(), member);
+        let target = target.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
+        self.ask(&node.calls, &target, deadline).await.map_err(|error| match error {
+            CallError::Protocol(_) => error.into(),
+            _ => Refusal::new(Class::Unreachable, unreachable, error.to_string()),
+        })?
+    }
+
+    /// The answer of a member of this cluster; `None` if it refuses or does not answer.
+    pub async fn answer_of(&self, node: &Node, member: MemberId, deadline: Duration) -> Option<A> {
+        let target = control_target(&node.state(), member)?;
+        self.ask(&node.calls, &target, deadline).await.ok()?.ok()
+    }
+
+    fn reply(&self, answer: ControlAnswer) -> Result<Reply<A>, CallError> {
+        if let ControlAnswer::Refused(refusal) = answer {
+            return Ok(Err(refusal));
+        }
+        (self.read)(answer).map(Ok).ok_or_else(|| CallError::Protocol("the answer does not match the request".into()))
+    }
+}
+
+/// Each line defines a function: `name(arguments) -> answer's type: request, pattern of the answer => value;`.
+macro_rules! questions {
+    ($($name:ident($($argument:ident: $type:ty),*) -> $answer:ty: $request:expr, $pattern:pat => $value:expr;)*) => {$(
+        #[doc = concat!("Asks `", stringify!($request), "`.")]
+        pub fn $name($($argument: $type),*) -> Question<$answer> {
+            use {ControlAnswer as A, ControlRequest as Q};
+            Question { request: $request, read: |answer| if let $pattern = answer { Some($value) } else { None } }
+        }
+    )*};
+}
+
+// To the owner.
+questions! {
+    propose(request: Option<RequestId>, command: Command) -> (Answer, Position):
+        Q::Propose { request, command: Box::new(command) }, A::Applied { answer, position } => (answer, position);
+    place(primary: Fqdn, place: Place) -> BrokerAnswer:
+        Q::Place { primary, place: Box::new(place) }, A::Broker(answer) => *answer;
+    confirm() -> (Term, Position): Q::Confirm, A::Confirmed { term, position } => (term, position);
+    change_owner(to: Option<MemberId>) -> (MemberId, Term, u64):
+        Q::HandOver { to }, A::HandedOver { owner, term, gap_ms } => (owner, term, gap_ms);
+    rotate_ca(dry_run: bool) -> (Vec<NodeName>, Position):
+        Q::RotateCa { dry_run }, A::Rotates { missed, position } => (missed, position);
+}
+
+// To a member, about itself and the cluster.
+questions! {
+    probe() -> StagingFaults: Q::Probe, A::Alive { faults } => faults;
+    probe_for(member: MemberId) -> bool: Q::ProbeFor(member), A::Reached(reached) => reached;
+    hears() -> bool: Q::Hears, A::Hears(hears) => hears;
+    heard(peer: Fqdn) -> Option<u64>: Q::Heard(Form, peer), A::Heard(_, ago_ms) => ago_ms;
+    could_hold_address() -> (): Q::CouldHoldAddress, A::Done => ();
+    recall() -> (Option<LogMark>, Option<LogMark>): Q::Recall, A::Recalled { noted, led } => (noted, led);
+    renew(public_key: Vec<u8>) -> Vec<u8>: Q::Renew { public_key }, A::Renewed(certificate) => certificate;
+    keep_ca(term: Term, step: Succession, key: CaKey) -> (): Q::KeepCa { term, step: Box::new(step), key }, A::Done => ();
+    ca_key(ca: Fingerprint) -> CaKey: Q::AskCa(ca), A::CaKey(key) => key;
+    await_settings(revision: Revision) -> (): Q::AwaitSettings(revision), A::Done => ();
+    vms() -> Vec<LocalVm>: Q::Vms, A::Vms(vms) => vms;
+    vms_after(after: Option<VmId>) -> (Vec<LocalVm>, bool):
+        Q::VmsAfter(Form, after), A::VmsAfter(_, part, more) => (part, more);
+    stored(after: Option<VmId>) -> (Vec<StoredFiles>, bool):
+        Q::Stored(Form, after), A::Stored(_, part, more) => (part, more);
+}
+
+// To a member, about a VM.
+questions! {
+    await_registered(term: Term, vm: VmId, epoch: Epoch, position: Position) -> ():
+        Q::AwaitRegistered { term, vm, epoch, position }, A::Done => ();
+    figures(vm: VmId) -> Figures: Q::Figures(vm), A::Figures(figures) => *figures;
+    run(vm: VmId) -> Option<RunFigures>: Q::Run(vm), A::Run(figures) => figures.map(|figures| *figures);
+    files(vm: VmId) -> VmFiles: Q::Files(Form, vm), A::Files(_, files) => *files;
+    notes(vm: Option<VmId>) -> Vec<Note>: Q::Notes(Form, vm), A::Notes(_, notes) => notes;
+    index(vm: VmId, asked: IndexRequest) -> IndexAnswer: Q::Index(Form, vm, asked), A::Index(_, answer) => answer;
+    power(vm: VmId, on: bool) -> (): Q::Power(Form, vm, on), A::Done => ();
+    reset_statistics(vm: VmId) -> (): Q::ResetStatistics(vm), A::Done => ();
+    export(vm: VmId, point: u64, folder: String) -> Disks:
+        Q::Export { vm, point: Some(point), folder }, A::Exported { files, .. } => files;
+    seed(vm: VmId, folder: String, import: bool) -> (UnixMillis, Disks):
+        Q::Seed { vm, folder, import }, A::Seeded { taken_at, files, .. } => (taken_at, files);
+    prove(vm: VmId, point: u64, begin: bool) -> ProofFigures:
+        Q::Prove { vm, point: Some(point), begin }, A::Proof(figures) => figures;
+    difference(vm: VmId, from: u64, to: u64, limit: u32) -> Vec<DiskDifference>:
+        Q::Difference { vm, from, to, limit }, A::Difference(disks) => disks;
+    drop_branch(vm: VmId, id: PromotionId, look: bool) -> (): Q::DropBranch { vm, id, look }, A::Done => ();
+}
+
+// To a paired cluster. Members answer the first two as well.
+questions! {
+    clock() -> UnixMillis: Q::Clock, A::Clock(now) => now;
+    reach_back() -> (Reach, Reach): Q::ReachBack, A::ReachedBack { control, data } => (control, data);
+    members(own: News) -> News: Q::Members(Box::new(own)), A::Members(theirs) => *theirs;
+    moved(vm: VmId, to: Location) -> (): Q::Moved { vm, to }, A::Done => ();
+    resumed(vm: VmId) -> (): Q::Resumed(vm), A::Done => ();
+    runs(vm: VmId) -> Option<bool>: Q::Runs(vm), A::Runs(runs) => runs;
+    rehearsal(vm: VmId) -> Vec<Note>: Q::Rehearsal(Form, vm), A::Notes(_, notes) => notes;
+    release(vm: VmId, id: PromotionId, order: Position, point: PointName, wish: HandOffRequest) -> HandOff:
+        Q::HandOff { vm, id, order, point, wish }, A::HandOff(answer) => answer;
+    reverse(vm: VmId, back: Return, parent: Option<PromotionId>, check: bool) -> Vec<Refusal>:
+        Q::Return { vm, back, parent, check }, A::Return { blockers } => blockers;
+    branch(vm: VmId, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> ():
+        Q::Branch { vm, id, parent, point }, A::Done => ();
+    branches(vm: VmId) -> Option<(PromotionId, Option<PromotionId>, PointName)>:
+        Q::Branches(vm), A::Branch(branch) => branch;
+    abandon(vm: VmId, id: PromotionId, look: bool) -> HandOff: Q::Abandon { vm, id, look }, A::HandOff(answer) => answer;
+    give_up(vm: VmId, id: PromotionId) -> (): Q::GiveUp { vm, id }, A::Done => ();
+    rights(vm: VmId, before: Position, contested: bool) -> Right:
+        Q::Rights { vm, before, contested }, A::Right(right) => right;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_read_a_refusal_is_passed_on_and_another_kind_breaks_the_protocol() {
+        assert_eq!(hears().reply(ControlAnswer::Hears(true)).unwrap(), Ok(true));
+        let refusal = Refusal::not_found("vm", "web");
+        assert_eq!(hears().reply(ControlAnswer::Refused(refusal.clone())).unwrap(), Err(refusal));
+        assert_eq!(Refusal::from(hears().reply(ControlAnswer::Reached(true)).unwrap_err()).code, "protocol");
+    }
+}
