@@ -5,9 +5,10 @@
 //! [`crate::id::RequestId`], or names the term or epoch that it holds for.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,7 +25,6 @@ use crate::level::Level;
 use crate::limits::{KEEP_ALIVE, POOL_MAX, SILENT_AFTER};
 use crate::redirects::{NodeAddresses, Redirects};
 use crate::refusal::{Class, Refusal};
-use crate::transport::lock;
 use crate::trust::Caller;
 
 /// Why a call gave no answer.
@@ -226,7 +226,7 @@ impl Calls {
 
     /// The kept connection to `to`, if one is open: never waits, never dials.
     pub fn open_link(&self, to: &Target, alpn: Alpn) -> Option<Link> {
-        match lock(&self.0.slots).get(&(to.clone(), alpn)) {
+        match self.0.slots.lock().get(&(to.clone(), alpn)) {
             Some(Slot::Open(link)) if !link.is_closed() => Some(link.clone()),
             _ => None,
         }
@@ -235,7 +235,7 @@ impl Calls {
     /// Closes the kept connections whose other end `of` picks.
     pub fn drop_where(&self, of: impl Fn(&Caller) -> bool) {
         let mut dropped = Vec::new();
-        lock(&self.0.slots).retain(|_, slot| match slot {
+        self.0.slots.lock().retain(|_, slot| match slot {
             Slot::Open(link) if of(&link.caller()) => {
                 dropped.push(link.clone());
                 false
@@ -265,7 +265,7 @@ impl Calls {
     /// What there is for `to`; starts to dial where there is nothing alive. Never waits.
     fn slot(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
         let key = (to.clone(), alpn);
-        let mut slots = lock(&self.0.slots);
+        let mut slots = self.0.slots.lock();
         match slots.get(&key) {
             Some(Slot::Open(link)) if !link.is_closed() => return Ok(Slot::Open(link.clone())),
             Some(Slot::Dialling(result)) if result.borrow().is_none() && result.has_changed().is_ok() => {
@@ -300,7 +300,7 @@ impl Calls {
                 dialled = endpoint.dial(&to, alpn).await;
             }
             if let Some(pool) = pool.upgrade() {
-                let mut slots = lock(&pool.slots);
+                let mut slots = pool.slots.lock();
                 let key = (to, alpn);
                 let mine =
                     matches!(slots.get(&key), Some(Slot::Dialling(now)) if now.same_channel(&result.subscribe()));
@@ -317,7 +317,7 @@ impl Calls {
 
     fn forget(&self, to: &Target, alpn: Alpn, link: &Link) {
         let key = (to.clone(), alpn);
-        let mut slots = lock(&self.0.slots);
+        let mut slots = self.0.slots.lock();
         let removed = match slots.get(&key) {
             Some(Slot::Open(kept)) if kept.is(link) => slots.remove(&key),
             _ => None,

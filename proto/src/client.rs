@@ -8,11 +8,12 @@ mod placing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::alpn::Alpn;
@@ -27,7 +28,6 @@ use crate::message::broker::{BrokerAnswer, BrokerRequest, Location};
 use crate::model::VmSpec;
 use crate::refusal::{Class, Refusal};
 use crate::seam::Random;
-use crate::transport::lock;
 pub use placing::ReplicaRequest;
 #[expect(deprecated, reason = "the old name stays")]
 pub use placing::Wish;
@@ -89,22 +89,22 @@ impl BrokerClient {
 
     /// Agents that are known, the first ones included.
     pub fn agents(&self) -> Vec<SocketAddr> {
-        lock(&self.state).candidates()
+        self.state.lock().candidates()
     }
 
     /// Replaces the list of agents, for example by a member list's addresses. An empty one is ignored.
     pub fn set_agents(&self, agents: &[SocketAddr]) {
-        lock(&self.state).set_agents(agents);
+        self.state.lock().set_agents(agents);
     }
 
     /// The highest position that any answer carried.
     pub fn position(&self) -> Position {
-        lock(&self.state).position
+        self.state.lock().position
     }
 
     /// The highest epoch seen of this VM's replica, from whatever source.
     pub fn epoch(&self, vm: VmId) -> Option<Epoch> {
-        lock(&self.state).epochs.get(&vm).copied()
+        self.state.lock().epochs.get(&vm).copied()
     }
 
     /// Renamed to [`BrokerClient::record_location`].
@@ -115,14 +115,14 @@ impl BrokerClient {
 
     /// Records a location that was learned elsewhere, such as from a Moved notification.
     pub fn record_location(&self, vm: VmId, at: &Location) {
-        lock(&self.state).record_location(vm, at);
+        self.state.lock().record_location(vm, at);
     }
 
     /// May this cluster replicate there?
     pub async fn probe(&self, deadline: Duration) -> Result<Probed, Refusal> {
         self.ask(&|_| BrokerRequest::Probe, deadline, |answer| match answer {
             BrokerAnswer::Ready { cap, agents, authorized } if cap == self.cap => {
-                lock(&self.state).set_agents(&agents);
+                self.state.lock().set_agents(&agents);
                 Ok(Probed { agents, authorized })
             }
             other => Err(Box::new(other)),
@@ -135,7 +135,7 @@ impl BrokerClient {
         let make = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
         self.ask(&make, deadline, |answer| match answer {
             BrokerAnswer::Located(at) => {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 if state.epochs.get(&vm).is_some_and(|seen| at.epoch < *seen) || at.position < at_least {
                     let behind = Refusal::new(
                         Class::Failed,
@@ -172,7 +172,7 @@ impl BrokerClient {
             }
         }
         let newest = newest.ok_or_else(|| last.unwrap_or_else(|| self.unreachable(None, deadline)))?;
-        lock(&self.state).record_location(vm, &newest);
+        self.state.lock().record_location(vm, &newest);
         Ok(newest)
     }
 
@@ -190,7 +190,7 @@ impl BrokerClient {
     fn committed(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
         match answer {
             BrokerAnswer::Done { position } => {
-                lock(&self.state).record_position(position);
+                self.state.lock().record_position(position);
                 Ok(position)
             }
             other => Err(Box::new(other)),
@@ -272,17 +272,17 @@ impl BrokerClient {
             next_at = None;
             match step? {
                 Step::Done(value) => {
-                    lock(&self.state).preferred = Some(agent);
+                    self.state.lock().preferred = Some(agent);
                     return Ok(value);
                 }
                 Step::Refer(owner) if referrals < REFERRALS_MAX && owner != agent => {
                     referrals += 1;
-                    lock(&self.state).preferred = Some(owner);
+                    self.state.lock().preferred = Some(owner);
                     round.push(owner);
                 }
                 Step::Refer(_) => {}
                 Step::Failed(refusal) => {
-                    lock(&self.state).record_failure(agent);
+                    self.state.lock().record_failure(agent);
                     // The last attempts have little time: that they run out of it must not hide a reason.
                     last = last.filter(|_| was_cut_short).or(Some(refusal));
                 }
@@ -319,7 +319,7 @@ impl BrokerClient {
 
     /// The agents in the order of asking, the first one last: the preferred one, then the others in random order.
     fn round(&self) -> Vec<SocketAddr> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let preferred = state.preferred;
         let mut agents: Vec<SocketAddr> =
             state.candidates().into_iter().filter(|agent| Some(*agent) != preferred).collect();

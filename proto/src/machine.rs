@@ -2,9 +2,10 @@
 //! be reproducible.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
@@ -15,7 +16,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::id::UnixMillis;
 use crate::limits::SOCKET_BUFFER;
 use crate::seam::{Clock, Net, Outside, Random, Time};
-use crate::transport::lock;
 
 impl Outside {
     /// The machine's own. The network needs a tokio runtime.
@@ -71,7 +71,7 @@ impl SeededRandom {
 
 impl Random for SeededRandom {
     fn fill(&self, bytes: &mut [u8]) {
-        lock(&self.0).fill_bytes(bytes);
+        self.0.lock().fill_bytes(bytes);
     }
 }
 

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::endpoint::Role;
 use crate::id::Fingerprint;
 use crate::limits::MEMBERS_MAX;
-use crate::transport::lock;
 
 /// Where both endpoints of a node answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,19 +27,19 @@ pub(crate) struct Redirects(Mutex<BTreeMap<Fingerprint, NodeAddresses>>);
 
 impl Redirects {
     pub(crate) fn insert(&self, key: Fingerprint, addresses: NodeAddresses) {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() < MEMBERS_MAX || all.contains_key(&key) {
             all.insert(key, addresses);
         }
     }
 
     pub(crate) fn get(&self, key: &Fingerprint) -> Option<NodeAddresses> {
-        lock(&self.0).get(key).copied()
+        self.0.lock().get(key).copied()
     }
 
     /// Forgets those for which `stays` is not true.
     pub(crate) fn retain(&self, stays: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
-        lock(&self.0).retain(|key, addresses| stays(key, addresses));
+        self.0.lock().retain(|key, addresses| stays(key, addresses));
     }
 
     /// Where else than at `listed` the endpoint `role` of the node with this key may answer.

@@ -2,7 +2,7 @@
 //!
 //! With seeded [`Random`], the same wall clock and a seeded key exchange, two runs send the same bytes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -173,9 +173,4 @@ impl ConnectionIdGenerator for ConnectionIds {
     fn cid_lifetime(&self) -> Option<Duration> {
         None
     }
-}
-
-/// A lock that a panic elsewhere does not make unusable: what it guards is consistent between any two statements.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -20,15 +20,16 @@ mod sled_files;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self as threads, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::NodeName;
 use landfall_proto::planted::{self, Bug};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::journal::Journal;
@@ -120,14 +121,14 @@ impl Drop for DurableSled {
     fn drop(&mut self) {
         self.work = None;
         self.db = None;
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.join().is_err()
         {
             tracing::error!("the store's thread panicked");
         }
         // Last: it wakes the other one where that hangs.
-        let nudger = self.nudger.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let nudger = self.nudger.lock().take();
         if let Some(nudger) = nudger {
             nudger.stop();
         }

@@ -9,7 +9,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::limits;
 use crate::twin::{self, COPY, Identity};
@@ -220,32 +222,28 @@ impl MemoryFiles {
     pub fn new() -> Self {
         Self::default()
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Files for MemoryFiles {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         checked(name)?;
-        Ok(self.lock().get(name).cloned())
+        Ok(self.files.lock().get(name).cloned())
     }
 
     fn write(&self, name: &str, content: &[u8], _mode: u32) -> io::Result<()> {
         checked(name)?;
-        self.lock().insert(name.to_owned(), content.to_owned());
+        self.files.lock().insert(name.to_owned(), content.to_owned());
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
         checked(name)?;
-        Ok(self.lock().remove(name).is_some())
+        Ok(self.files.lock().remove(name).is_some())
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
         let prefix = if folder.is_empty() { String::new() } else { format!("{}/", checked(folder)?.display()) };
-        let files = self.lock();
+        let files = self.files.lock();
         let below = files.keys().filter_map(|name| name.strip_prefix(&prefix));
         Ok(below.filter(|rest| !rest.contains('/')).map(str::to_owned).collect())
     }

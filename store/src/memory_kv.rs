@@ -3,10 +3,11 @@
 //! No threads and no clock but tokio's, so that a simulator that pauses time replays it exactly.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::kv::{Batch, Change, Health, Kv, KvError, Pair};
@@ -65,7 +66,7 @@ impl MemoryKv {
     /// got no answer. It is never a later one without those before it: batches are written to one log, which is read up
     /// to its first gap.
     pub fn cut_keeping(&self, kept: usize) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         for _ in 0..kept {
             let Some((_, batch)) = inner.waiting.pop_front() else { break };
             apply(&mut inner.durable, batch);
@@ -82,12 +83,12 @@ impl MemoryKv {
 
     /// Makes every later sync take `latency`.
     pub fn set_latency(&self, latency: Duration) {
-        self.lock().latency = latency;
+        self.inner.lock().latency = latency;
     }
 
     /// Makes the sync after the next `successes` fail, and with it the store.
     pub fn fail_sync_after(&self, successes: u64) {
-        self.lock().fail_after = Some(successes);
+        self.inner.lock().fail_after = Some(successes);
     }
 
     /// Makes syncs hang until this is called with `false`, or the power is cut.
@@ -97,22 +98,18 @@ impl MemoryKv {
 
     /// How many batches are accepted but not durable.
     pub fn waiting(&self) -> usize {
-        self.lock().waiting.len()
+        self.inner.lock().waiting.len()
     }
 
     /// What would be left after a power cut.
     pub fn durable(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        self.lock().durable.clone()
+        self.inner.lock().durable.clone()
     }
 
     /// Puts an earlier [`MemoryKv::durable`] in the place of everything, as an operator who copies a folder back does.
     pub fn put_back(&self, copy: BTreeMap<Vec<u8>, Vec<u8>>) {
-        self.lock().durable = copy;
+        self.inner.lock().durable = copy;
         self.cut();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -158,14 +155,14 @@ fn apply(map: &mut Map, batch: Batch) {
 #[async_trait]
 impl Kv for MemoryKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        Ok(self.lock().live.get(key).cloned())
+        Ok(self.inner.lock().live.get(key).cloned())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], bound: usize) -> Result<Vec<Pair>, KvError> {
         if from >= to {
             return Ok(Vec::new());
         }
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let range = inner.live.range(from.to_vec()..to.to_vec());
         Ok(range.take(bound).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
@@ -174,13 +171,13 @@ impl Kv for MemoryKv {
         if from >= to {
             return Ok(None);
         }
-        let inner = self.lock();
+        let inner = self.inner.lock();
         Ok(inner.live.range(from.to_vec()..to.to_vec()).next_back().map(|(key, value)| (key.clone(), value.clone())))
     }
 
     async fn commit(&self, batch: Batch) -> Result<(), KvError> {
         let (cuts, mine, latency) = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             inner.check()?;
             let mine = inner.next;
             inner.next += 1;
@@ -197,7 +194,7 @@ impl Kv for MemoryKv {
         if hung.wait_for(|hung| !hung).await.is_err() {
             return Err(KvError::Closed);
         }
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.cuts != cuts {
             return Err(KvError::Closed);
         }

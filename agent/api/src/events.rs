@@ -1,11 +1,12 @@
 //! The events of this agent, for people: the last thousand, and new ones as they occur.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::seam::Clock;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::refusal_limit::RefusalLimit;
@@ -110,7 +111,7 @@ impl Events {
     pub fn record(&self, happening: Happening) {
         let Happening { severity, kind, message, node, vm, fields } = happening;
 
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         let (id, at) = (kept.last_id + 1, self.clock.wall().into());
         let event = Event { id, at, severity, kind: kind.to_owned(), node, vm, message, fields };
         let repeats = kept.repeats(&event);
@@ -140,7 +141,7 @@ impl Events {
 
     fn record_refusal(&self, kind: &'static str, peer: &str, why: &str, field: Option<&str>, remedy: Option<&str>) {
         let admitted = {
-            let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.kept.lock();
             kept.limit.admit(kind, peer, self.clock.now())
         };
         let Some(left_out) = admitted else { return };
@@ -163,7 +164,7 @@ impl Events {
 
     /// The last `recent` events, oldest first, and those from now on, without a gap between.
     pub fn follow(&self, recent: usize) -> (Vec<Event>, broadcast::Receiver<Event>) {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         let skip = kept.recent.len().saturating_sub(recent);
         (kept.recent.iter().skip(skip).cloned().collect(), self.followers.subscribe())
     }

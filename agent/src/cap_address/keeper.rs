@@ -2,12 +2,13 @@
 //! else.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{InterfaceName, NodeName};
 use landfall_proto::model::CapAddress;
 use landfall_proto::seam::{Clock, Time};
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::host::Host;
@@ -54,19 +55,15 @@ pub struct Taken {
 }
 
 impl Orders {
-    fn lock(&self) -> MutexGuard<'_, Next> {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Hold the address, on the strength of this.
     pub fn renew(&self, hold: Hold) {
-        self.lock().renewal = Some(hold);
+        self.next.lock().renewal = Some(hold);
         self.given.notify_one();
     }
 
     /// Drop the address: which drop this is.
     pub fn drop_address(&self) -> u64 {
-        let mut next = self.lock();
+        let mut next = self.next.lock();
         next.renewal = None;
         next.drops += 1;
         self.given.notify_one();
@@ -75,16 +72,16 @@ impl Orders {
 
     /// Drop the address and end.
     pub fn stop(&self) {
-        let mut next = self.lock();
+        let mut next = self.next.lock();
         (next.renewal, next.stop) = (None, true);
         self.given.notify_one();
     }
 
     /// What there is to do, waited for at most so long.
     fn take(&self, seen: u64, patience: Duration) -> Taken {
-        let next = self.lock();
+        let mut next = self.next.lock();
         let idle = |next: &mut Next| next.renewal.is_none() && next.drops == seen && !next.stop;
-        let (mut next, _) = self.given.wait_timeout_while(next, patience, idle).unwrap_or_else(PoisonError::into_inner);
+        self.given.wait_while_for(&mut next, idle, patience);
         Taken { renewal: next.renewal.take(), drops: next.drops, stop: next.stop }
     }
 }

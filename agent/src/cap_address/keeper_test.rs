@@ -46,7 +46,7 @@ impl Model {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         let changed = change(&mut state);
         let now = state.now;
         state.has.retain(|_, until| now < *until);
@@ -59,13 +59,13 @@ impl Model {
 
     fn has(&self) -> usize {
         self.change(|_| ());
-        self.0.lock().unwrap().has.len()
+        self.0.lock().has.len()
     }
 }
 
 impl Clock for Model {
     fn now(&self) -> Time {
-        self.0.lock().unwrap().now
+        self.0.lock().now
     }
 
     fn wall(&self) -> UnixMillis {

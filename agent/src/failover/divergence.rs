@@ -6,16 +6,17 @@
 //! given up; where this one is, the other cluster drops its own first, and replication goes on after a comparison.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::{FailoverStep, HandOff, Promotion, Rival, Side};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{Failover, lock};
+use super::Failover;
 use crate::node::peers;
 use crate::node::question;
 use landfall_api::events::Happening;
@@ -30,7 +31,7 @@ impl Failover {
     pub(super) fn reconcile_divergences(&self, state: &Arc<State>) {
         for (vm, promotion) in state.promotions.iter() {
             let mine = promotion.holder == self.node.me && stands(promotion);
-            if mine && lock(&self.telling).insert(*vm) {
+            if mine && self.telling.lock().insert(*vm) {
                 let (this, vm, promotion) = (self.clone(), *vm, promotion.clone());
                 self.node.tasks.spawn(async move { this.tell_branch(vm, promotion).await });
             }
@@ -39,7 +40,7 @@ impl Failover {
             if let Some(rival) = state.rivals.get(vm) {
                 let (vm, rival) = (*vm, rival.clone());
                 self.work(vm, |this| async move { this.face(vm, rival).await });
-            } else if !state.departures.contains(vm) && self.is_refused(*vm) && lock(&self.telling).insert(*vm) {
+            } else if !state.departures.contains(vm) && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
                 let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
                 self.node.tasks.spawn(async move {
                     let free = NoticeGuard { this, vm };
@@ -130,6 +131,6 @@ struct NoticeGuard {
 
 impl Drop for NoticeGuard {
     fn drop(&mut self) {
-        lock(&self.this.telling).remove(&self.vm);
+        self.this.telling.lock().remove(&self.vm);
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::{sleep, timeout};
 
+use super::Failover;
 use super::runs::Wanted;
-use super::{Failover, lock};
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
 use landfall_replica::folder::RunFolder;
@@ -87,7 +87,7 @@ impl Failover {
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {
-                if let Some(figures) = lock(&this.node.runs).get_mut(&run.replica.vm.id) {
+                if let Some(figures) = this.node.runs.lock().get_mut(&run.replica.vm.id) {
                     figures.prepared_bytes = bytes;
                 }
                 match run.stands(&this.node.state()) {

@@ -10,7 +10,7 @@ use landfall_proto::id::Root;
 use landfall_proto::model::{Command, PointName, PromotionId, PromotionState, Replica};
 use landfall_store::State;
 
-use super::{Failover, lock};
+use super::Failover;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
@@ -20,12 +20,12 @@ impl Failover {
     pub(super) fn reconcile_kept(&self, state: &Arc<State>) {
         let completed = state.promotions.iter().filter(|(_, promotion)| promotion.state == PromotionState::Completed);
         let elsewhere = completed.filter(|(_, promotion)| promotion.holder != self.node.me);
-        lock(&self.kept).retain(|id| state.promotions.iter().any(|(_, promotion)| promotion.id == *id));
+        self.kept.lock().retain(|id| state.promotions.iter().any(|(_, promotion)| promotion.id == *id));
         for (vm, promotion) in elsewhere {
             let here = |replica: &&Replica| replica.in_sync.contains(&self.node.me);
             let Some(replica) = state.replicas.get(vm).filter(here).cloned() else { continue };
             let (id, point) = (promotion.id, promotion.point);
-            if !lock(&self.kept).contains(&id) {
+            if !self.kept.lock().contains(&id) {
                 self.work(*vm, |this| async move { this.retain_point(&replica, id, point).await });
             }
         }
@@ -46,7 +46,7 @@ impl Failover {
         };
         let guard = blocking(move || guard.retain_only(sequence).map(|()| guard)).await?;
         self.replicas.record(vm, replica.epoch, &guard);
-        lock(&self.kept).insert(id);
+        self.kept.lock().insert(id);
         Ok(())
     }
 }

@@ -6,15 +6,16 @@
 //! released.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{Failover, SERVICE_DEADLINE, lock};
+use super::{Failover, SERVICE_DEADLINE};
 
 /// What the VM service was asked since this agent started.
 #[derive(Clone, Default)]
@@ -27,7 +28,7 @@ fn is_locked(state: &State, vm: VmId) -> bool {
 
 impl Failover {
     pub(super) fn reconcile_locks(&self, state: &State) {
-        let mut applied = lock(&self.locks.0);
+        let mut applied = self.locks.0.lock();
         applied.retain(|vm, _| state.primaries.contains(vm));
         let due: Vec<VmId> =
             state.primaries.keys().filter(|vm| applied.get(vm) != Some(&is_locked(state, **vm))).copied().collect();
@@ -55,7 +56,7 @@ impl Failover {
             Ok(Err(refusal)) => return Err(refusal),
             Err(_) => return Err(super::runs::silent("lock a VM")),
         }
-        lock(&self.locks.0).insert(vm, locked);
+        self.locks.0.lock().insert(vm, locked);
         Ok(())
     }
 }

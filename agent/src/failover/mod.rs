@@ -60,7 +60,7 @@ mod terms;
 pub mod there;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use obstacles::is_starting;
@@ -71,6 +71,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
+use parking_lot::Mutex;
 
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
@@ -138,7 +139,7 @@ impl Failover {
             self.reconcile_returns(&now);
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
-            lock(&self.node.runs).retain(|vm, _| {
+            self.node.runs.lock().retain(|vm, _| {
                 let begun = now.tests.contains(vm) || now.promotions.contains(vm) || now.departures.contains(vm);
                 begun || now.returns.contains(vm) || now.rivals.contains(vm)
             });
@@ -148,7 +149,7 @@ impl Failover {
     /// What this node does for the failover of a VM; where there is none, what would keep it from running here.
     pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
         let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
-        lock(&self.node.runs).get(&vm).cloned().or_else(obstacle)
+        self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
     }
 
     /// Works on one VM in a task of its own, unless something is being done for it already.
@@ -156,7 +157,7 @@ impl Failover {
     where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
     {
-        if !lock(&self.busy).insert(vm) {
+        if !self.busy.lock().insert(vm) {
             return;
         }
         let (this, work) = (self.clone(), work(self.clone()));
@@ -174,14 +175,14 @@ impl Failover {
     }
 
     fn step(&self, vm: VmId, step: &str, run_vm: Option<VmId>) {
-        let mut figures = lock(&self.node.runs);
+        let mut figures = self.node.runs.lock();
         let figures = figures.entry(vm).or_default();
         step.clone_into(&mut figures.step);
         figures.run_vm = run_vm;
     }
 
     fn fault(&self, vm: VmId, fault: Option<Refusal>) {
-        if let Some(figures) = lock(&self.node.runs).get_mut(&vm) {
+        if let Some(figures) = self.node.runs.lock().get_mut(&vm) {
             figures.fault = fault;
         }
     }
@@ -199,10 +200,6 @@ struct Free {
 
 impl Drop for Free {
     fn drop(&mut self) {
-        lock(&self.this.busy).remove(&self.vm);
+        self.this.busy.lock().remove(&self.vm);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

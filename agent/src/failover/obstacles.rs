@@ -15,7 +15,7 @@ use landfall_store::State;
 use tokio::time::timeout;
 
 use super::runs::silent;
-use super::{Failover, SERVICE_DEADLINE, lock};
+use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::not_running;
 use landfall_api::events::Happening;
 
@@ -70,7 +70,7 @@ impl Failover {
         let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
         // Why a test does not start.
         let of_test =
-            lock(&self.node.runs).get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
+            self.node.runs.lock().get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
         if of_test.is_some() && state.tests.contains(&vm) {
             return of_test;
         }
@@ -83,7 +83,7 @@ impl Failover {
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
         let promotion = state.promotions.get(&replica.vm.id).filter(|promotion| promotion.holder == self.node.me)?;
-        not_running(replica, promotion, lock(&self.node.runs).get(&replica.vm.id)?)
+        not_running(replica, promotion, self.node.runs.lock().get(&replica.vm.id)?)
     }
 
     /// Why the VM's program cannot be started here; `Err` where the VM service does not say.

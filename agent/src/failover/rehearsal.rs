@@ -8,6 +8,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::Replica;
+use landfall_store::State;
 use tokio::time::timeout;
 
 use crate::node::Node;

@@ -10,7 +10,7 @@ use landfall_store::State;
 use tokio::time::timeout;
 
 use super::runs::silent;
-use super::{Failover, SERVICE_DEADLINE, lock};
+use super::{Failover, SERVICE_DEADLINE};
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;
@@ -48,7 +48,7 @@ impl Failover {
             |promotion: &Promotion| promotion.state == PromotionState::Reversing && promotion.holder == self.node.me;
         for (vm, promotion) in state.promotions.iter().filter(|(_, promotion)| reversing(promotion)) {
             // The VM is brought up first: what is not there cannot be replicated.
-            if !lock(&self.settled).iter().any(|(id, _)| *id == promotion.id) {
+            if !self.settled.lock().iter().any(|(id, _)| *id == promotion.id) {
                 continue;
             }
             let (vm, promotion) = (*vm, promotion.clone());

@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
 
-use super::{Failover, SERVICE_DEADLINE, lock, network};
+use super::{Failover, SERVICE_DEADLINE, network};
 use crate::decide::failover::command;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
@@ -90,10 +90,10 @@ impl Failover {
                 wanted.push(run);
             }
         }
-        lock(&self.settled).retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
+        self.settled.lock().retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
         for run in wanted {
             let vm = run.replica.vm.id;
-            let settled = lock(&self.settled).contains(&(run.id, run.completed));
+            let settled = self.settled.lock().contains(&(run.id, run.completed));
             if settled {
                 self.show(&run);
             } else {
@@ -147,7 +147,7 @@ impl Failover {
         }
         self.step(vm, "starting", Some(run.vm()));
         self.start(&run, &folder).await?;
-        lock(&self.settled).insert((id, run.completed));
+        self.settled.lock().insert((id, run.completed));
         Ok(())
     }
 

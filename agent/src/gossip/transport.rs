@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use landfall_proto::calls::Calls;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::seam::Clock;
+use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 
 use super::sieve::{Sieve, Unfit};
@@ -56,7 +57,7 @@ impl GossipLinks {
 pub struct GossipInbox {
     sender: mpsc::Sender<(SocketAddr, ChitchatMessage)>,
     receiver: Arc<Mutex<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
-    sieve: Arc<std::sync::Mutex<Sieve>>,
+    sieve: Arc<parking_lot::Mutex<Sieve>>,
     clock: Arc<dyn Clock>,
     stopped: Arc<Notify>,
 }
@@ -116,7 +117,7 @@ impl GossipInbox {
 
     /// The sieve that everything passes.
     pub(super) fn sieve(&self) -> MutexGuard<'_, Sieve> {
-        self.sieve.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sieve.lock()
     }
 
     /// What the sieve's times are read from.

@@ -3,10 +3,11 @@
 //! A holder that has not confirmed its state for two leases may have lost its role without hearing of it. It goes on
 //! taking data, but says so in each answer, and nothing that it says then is counted as an acknowledgement.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::seam::{Clock, Time};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::node::Node;
@@ -31,7 +32,7 @@ impl Confirmed {
 
     /// Whether the state was confirmed within the last two leases.
     pub fn is_fresh(&self) -> bool {
-        let at = *self.at.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = *self.at.lock();
         at.is_some_and(|at| self.clock.now().since(at) < self.lease * 2)
     }
 
@@ -45,7 +46,7 @@ impl Confirmed {
 
     async fn renew(&self, node: &Node) {
         if let Some(asked) = ask(node).await {
-            let mut at = self.at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut at = self.at.lock();
             *at = (*at).max(Some(asked));
         }
     }

@@ -4,7 +4,7 @@
 //! VM: it may have come here a moment ago.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::id::{DiskFormat, DiskTarget, VmId};
 use landfall_proto::level::{Form, Level};
@@ -12,6 +12,7 @@ use landfall_proto::model::Command;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::attach::status::VmServiceStatus;
 use landfall_vm::service::{KnownImage, VmRole};
+use parking_lot::Mutex;
 
 use crate::decide::disk_format::{committed, is_misread, unrecorded};
 use crate::node::Node;
@@ -41,13 +42,7 @@ struct Busy(Retained);
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.lock().busy = false;
-    }
-}
-
-impl Retained {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.0.lock().busy = false;
     }
 }
 
@@ -55,8 +50,8 @@ impl Retained {
 /// service or in the committed state.
 pub fn follow(node: &Node, status: &mut VmServiceStatus) {
     let retained = node.vms.retained.clone();
-    let news = judge(node, &mut retained.lock(), status);
-    if (news.retain.is_empty() && news.record.is_empty()) || std::mem::replace(&mut retained.lock().busy, true) {
+    let news = judge(node, &mut retained.0.lock(), status);
+    if (news.retain.is_empty() && news.record.is_empty()) || std::mem::replace(&mut retained.0.lock().busy, true) {
         return;
     }
     let (node, busy) = (node.clone(), Busy(retained));
@@ -97,7 +92,7 @@ async fn carry_out(node: &Node, news: News) {
     let Ok(service) = node.vms.service() else { return };
     for (vm, images) in news.retain {
         match service.retain_formats(vm, &images).await {
-            Ok(()) => _ = node.vms.retained.lock().images.insert(vm, (images, false)),
+            Ok(()) => _ = node.vms.retained.0.lock().images.insert(vm, (images, false)),
             Err(refusal) => tracing::debug!(%vm, %refusal, "the VM service does not take over what the images are"),
         }
     }

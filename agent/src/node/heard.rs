@@ -1,7 +1,7 @@
 //! When each peer last sent something. A site behind NAT cannot be asked, so this is its only sign of life.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -9,6 +9,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::decide::silence;
 use crate::node::Node;
@@ -27,7 +28,7 @@ const ASKED_SINCE: Level = Level(4);
 pub struct Heard(Arc<Mutex<BTreeMap<Fqdn, Time>>>);
 
 fn table(node: &Node) -> MutexGuard<'_, BTreeMap<Fqdn, Time>> {
-    node.heard.0.lock().unwrap_or_else(PoisonError::into_inner)
+    node.heard.0.lock()
 }
 
 /// Records that a listed node of `peer` has just sent something.

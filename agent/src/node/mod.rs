@@ -29,7 +29,7 @@ pub mod vm_side;
 pub mod watched;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -43,6 +43,7 @@ use landfall_proto::seam::Outside;
 use landfall_proto::trust::Trust;
 use landfall_store::State;
 use landfall_store::consensus::Consensus;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 

@@ -2,9 +2,10 @@
 //! needs.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// The tasks; nothing once they were ended.
@@ -28,7 +29,7 @@ impl TaskSet {
 
     /// Ends every task where it waits; none begins any more.
     pub async fn end(&self) {
-        let running = lock(&self.0).take();
+        let running = self.0.lock().take();
         if let Some(mut running) = running {
             running.shutdown().await;
         }
@@ -45,15 +46,11 @@ impl Tasks {
         let Some(running) = self.0.upgrade() else { return };
         // One type of task for all: each has code of its own in the program.
         let task: BoxFuture<'static, ()> = Box::pin(task);
-        if let Some(running) = lock(&running).as_mut() {
+        if let Some(running) = running.lock().as_mut() {
             while running.try_join_next().is_some() {}
             running.spawn(task);
         }
     }
-}
-
-fn lock(running: &Running) -> MutexGuard<'_, Option<JoinSet<()>>> {
-    running.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

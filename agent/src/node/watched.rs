@@ -1,9 +1,10 @@
 //! What a node remembers for its operators: which peers are silent, and what it has seen of trouble.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::id::{Fqdn, UnixMillis};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::decide::notice::Watcher;
 
@@ -27,7 +28,7 @@ pub struct Watched {
 impl Watch {
     /// Never held across a wait.
     pub fn lock(&self) -> MutexGuard<'_, Watched> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Since when `peer` is silent, if it is.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
@@ -26,9 +26,9 @@ pub struct SenderFolder {
     /// Whether it has the room that they need.
     pub room: Room,
     turn: Arc<Mutex<()>>,
-    untracked: Arc<std::sync::Mutex<BTreeSet<DiskTarget>>>,
+    untracked: Arc<parking_lot::Mutex<BTreeSet<DiskTarget>>>,
     /// The run in which the VM was off at the last instant, and the first point that was taken so.
-    off: Arc<std::sync::Mutex<Option<(u64, u64)>>>,
+    off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
 }
 
 impl SenderFolder {
@@ -76,23 +76,23 @@ impl SenderFolder {
     /// Whether the VM service could not say what was written to `disk` since a mark that it had just set: then it never
     /// can, and the disk is read whole each time.
     pub(super) fn is_untracked(&self, disk: &DiskTarget) -> bool {
-        self.untracked.lock().unwrap_or_else(PoisonError::into_inner).contains(disk)
+        self.untracked.lock().contains(disk)
     }
 
     /// Records that the point `sequence` was taken while the VM was off in the run `off`, or while it ran.
     pub(super) fn record_instant(&self, sequence: u64, off: Option<u64>) {
-        let mut known = self.off.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.off.lock();
         *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
     }
 
     /// The point from which on all were taken while the VM was off in `run`.
     pub(crate) fn off_since(&self, run: u64) -> Option<u64> {
-        self.off.lock().unwrap_or_else(PoisonError::into_inner).filter(|(off, _)| *off == run).map(|(_, first)| first)
+        self.off.lock().filter(|(off, _)| *off == run).map(|(_, first)| first)
     }
 
     /// Takes in of which disks the changes are `unknown`, and whether the mark was just set.
     pub(super) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, just_set: bool) {
-        let mut untracked = self.untracked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut untracked = self.untracked.lock();
         match just_set {
             true => *untracked = unknown,
             false => untracked.retain(|disk| unknown.contains(disk)),

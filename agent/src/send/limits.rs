@@ -4,7 +4,7 @@
 //! What has to be decided is in [`pacing`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{MemberId, VmId};
@@ -12,6 +12,7 @@ use landfall_proto::model::Primary;
 use landfall_proto::seam::Clock;
 use landfall_store::State;
 use landfall_store::settings::Zone;
+use parking_lot::Mutex;
 
 use crate::decide::pacing::{self, Bucket};
 
@@ -50,28 +51,28 @@ impl Limits {
         let sending: BTreeSet<_> = state.primaries.values().filter_map(sender_of).collect();
         let settings = state.resolved_settings();
         let (whole, local) = (settings.bandwidth_limit.at(now).bytes(), settings.bandwidth_limit.zone.local(now));
-        lock(&self.node).rate = pacing::share(whole, sending.len());
-        let mut vms = lock(&self.vms);
+        self.node.lock().rate = pacing::share(whole, sending.len());
+        let mut vms = self.vms.lock();
         vms.retain(|vm, _| state.primaries.contains(vm));
         for primary in state.primaries.values() {
             if let Some(line) = vms.get(&primary.vm.id) {
-                lock(line).rate = primary.limit.as_ref().and_then(|limit| limit.at(local).bytes());
+                line.lock().rate = primary.limit.as_ref().and_then(|limit| limit.at(local).bytes());
             }
         }
     }
 
     /// The pace of the sender of `primary`'s VM, who begins now, in a cluster of this time zone.
     pub fn pace(&self, primary: &Primary, zone: Zone, clock: &dyn Clock) -> Pace {
-        let mut vms = lock(&self.vms);
+        let mut vms = self.vms.lock();
         let vm = Arc::clone(vms.entry(primary.vm.id).or_default());
-        lock(&vm).rate = primary.limit.as_ref().and_then(|limit| limit.at(zone.local(clock.wall())).bytes());
+        vm.lock().rate = primary.limit.as_ref().and_then(|limit| limit.at(zone.local(clock.wall())).bytes());
         Pace { node: Arc::clone(&self.node), vm }
     }
 
     /// Bytes a second that the sender of `vm` may take now; `None` where nothing limits it.
     pub fn now(&self, vm: VmId) -> Option<u64> {
-        let own = lock(&self.vms).get(&vm).and_then(|line| lock(line).rate);
-        let node = lock(&self.node).rate;
+        let own = self.vms.lock().get(&vm).and_then(|line| line.lock().rate);
+        let node = self.node.lock().rate;
         own.into_iter().chain(node).min()
     }
 }
@@ -79,7 +80,7 @@ impl Limits {
 impl Pace {
     /// The bytes that may be written at once; all of them where nothing limits.
     pub fn piece(&self) -> usize {
-        let (vm, node) = (lock(&self.vm).rate, lock(&self.node).rate);
+        let (vm, node) = (self.vm.lock().rate, self.node.lock().rate);
         vm.into_iter().chain(node).min().map_or(usize::MAX, pacing::piece)
     }
 
@@ -87,13 +88,9 @@ impl Pace {
     pub fn take(&self, clock: &dyn Clock, bytes: usize) -> Duration {
         let (now, bytes) = (clock.now(), bytes as u64);
         let wait = |line: &Mutex<Line>| {
-            let mut line = lock(line);
+            let mut line = line.lock();
             line.rate.map_or(Duration::ZERO, |rate| line.bucket.take(now, bytes, rate))
         };
         wait(&self.vm).max(wait(&self.node))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Sessions to one node at a time. The streams that are left serve a reversal's other direction and what repairs
@@ -53,7 +54,7 @@ impl Places {
     /// for.
     pub async fn take(&self, address: SocketAddr) -> Place {
         let there = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             let new = || There { free: Arc::new(Semaphore::new(PLACES)), waiting: watch::Sender::new(0) };
             all.entry(address).or_insert_with(new).clone()
         };

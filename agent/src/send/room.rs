@@ -1,7 +1,7 @@
 //! The room that senders take of the data folder, where the agent's own state lies too: they never take the last of it.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
@@ -10,6 +10,7 @@ use landfall_proto::seam::Time;
 use landfall_replica::image::ChangeSetReader;
 use landfall_replica::image::durable::{self, free_bytes, no_room};
 use landfall_replica::image::tree::BLOCK_BYTES;
+use parking_lot::Mutex;
 
 /// What spools and indexes leave free. The state of a cluster with thousands of VMs has some 20 MB; the store has it twice,
 /// and writes it anew beside itself now and then.
@@ -41,12 +42,12 @@ pub struct Room {
 impl Room {
     /// Remembers that a change set needed that many bytes, which were not there.
     pub fn lacks(&self, needed: u64, since: Time) {
-        *self.lack.lock().unwrap_or_else(PoisonError::into_inner) = Some(Lack { needed, since });
+        *self.lack.lock() = Some(Lack { needed, since });
     }
 
     /// Refuses where there is still less room in `folder` than a change set needed.
     pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
-        let mut lack = self.lack.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lack = self.lack.lock();
         let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
         let free = free_bytes(folder)?;
         if free < needed.saturating_add(ROOM_KEPT) {

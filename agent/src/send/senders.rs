@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::model::{Command, Frequency, Primary, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::State;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
@@ -55,7 +56,7 @@ pub struct Senders {
     copies: Transfers,
     limits: Limits,
     /// Of each VM that was sent from here: a sender that follows another must take turns with what that left running.
-    workshops: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
+    folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
     tallies: Tallies,
 }
 
@@ -91,7 +92,7 @@ impl Senders {
             transfers,
             copies,
             limits: Limits::default(),
-            workshops: Arc::default(),
+            folders: Arc::default(),
             tallies,
         }
     }
@@ -120,7 +121,7 @@ impl Senders {
 
     /// Whether nothing is being committed about a VM, from now until [`Senders::end_step`].
     pub(crate) fn begin_step(&self, vm: VmId) -> bool {
-        lock(&self.claiming).insert(vm)
+        self.claiming.lock().insert(vm)
     }
 
     /// What could not be followed of how VMs changed.
@@ -129,7 +130,7 @@ impl Senders {
     }
 
     pub(crate) fn end_step(&self, vm: VmId) {
-        lock(&self.claiming).remove(&vm);
+        self.claiming.lock().remove(&vm);
     }
 
     /// Commits what this node's part has become, each VM in a task of its own: a commit may take as long as a failover.
@@ -142,7 +143,7 @@ impl Senders {
             // Only a hint: the owner replaces it by its own judgement before it commits.
             let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
             let Some(step) = sender::next(primary, self.node.me, here, silent, now) else { continue };
-            if !lock(&self.claiming).insert(vm) {
+            if !self.claiming.lock().insert(vm) {
                 continue;
             }
             let down_after = state.resolved_settings().node_down_after;
@@ -150,7 +151,7 @@ impl Senders {
             let (this, primary) = (self.clone(), primary.clone());
             self.node.tasks.spawn(async move {
                 this.reconcile_role(&primary, step, otherwise).await;
-                lock(&this.claiming).remove(&vm);
+                this.claiming.lock().remove(&vm);
             });
         }
     }
@@ -190,7 +191,7 @@ impl Senders {
 
     /// Starts the senders that this node should run, and ends the others.
     fn reconcile_senders(&self, state: &State) {
-        let mut running = lock(&self.running);
+        let mut running = self.running.lock();
         // What a sender has said of itself outlives it, where only its instructions have changed.
         let mut ended = BTreeMap::new();
         running.retain(|vm, sender| {
@@ -263,7 +264,7 @@ impl Senders {
     }
 
     pub(crate) fn sender_folder(&self, vm: VmId) -> SenderFolder {
-        lock(&self.workshops).entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
+        self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
     }
 
     /// Where this node keeps what it remembers as the sender of `vm`, also when it is that no longer.
@@ -284,7 +285,7 @@ impl Senders {
 
     /// Takes in that a peer says where a replica is now. Only a hint: the receiver there checks epochs.
     pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
-        let running = lock(&self.running);
+        let running = self.running.lock();
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
             let message = format!("{from} reports that {} receives {} now", to.node, sender.primary.vm.name);
             let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
@@ -303,14 +304,14 @@ impl Senders {
 
     /// Lets the next change set of a VM be taken at once.
     pub fn hurry(&self, vm: VmId) {
-        if let Some(sender) = lock(&self.running).get(&vm) {
+        if let Some(sender) = self.running.lock().get(&vm) {
             sender.hurry.notify_one();
         }
     }
 
     /// Takes in that a peer goes on taking what it had paused: the sender need not wait for its next try.
     pub fn resumed(&self, from: &Fqdn, vm: VmId) {
-        if let Some(sender) = lock(&self.running).get(&vm).filter(|sender| sender.primary.to == *from) {
+        if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
             let message =
                 format!("{from} has resumed the replication of {}, which was paused there", sender.primary.vm.name);
@@ -320,7 +321,9 @@ impl Senders {
 
     /// What this node knows of a VM as its sender.
     pub fn figures(&self, vm: VmId) -> Option<SenderFigures> {
-        let (mut figures, heard) = lock(&self.running)
+        let (mut figures, heard) = self
+            .running
+            .lock()
             .get(&vm)
             .map(|sender| (sender.figures.borrow().clone(), sender.heard.borrow().clone()))?;
         // Its next session may be a quarter of an hour away.
@@ -361,7 +364,7 @@ impl Senders {
 
     /// Counts the statistics of a VM that this node sends from zero.
     pub fn reset_statistics(&self, vm: VmId) -> Result<(), Refusal> {
-        if !lock(&self.running).contains_key(&vm) {
+        if !self.running.lock().contains_key(&vm) {
             return Err(Refusal::new(Class::Failed, "not_the_sender", "this node does not send the VM")
                 .field("vm")
                 .remedy("`landfall vm show VM` shows the node that does"));
@@ -372,7 +375,7 @@ impl Senders {
 
     /// Why the other nodes were not taken when the VM was last placed from this node.
     pub fn passed_over(&self, vm: VmId) -> Vec<PassedOver> {
-        lock(&self.passed_over).get(&vm).cloned().unwrap_or_default()
+        self.passed_over.lock().get(&vm).cloned().unwrap_or_default()
     }
 
     /// Places the replica of a VM that is about to be enabled.
@@ -414,7 +417,7 @@ impl Senders {
             false => broker.place(wish, BROKER_DEADLINE).await?,
         };
         let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-        lock(&self.passed_over).insert(vm.id, reasons);
+        self.passed_over.lock().insert(vm.id, reasons);
         Ok(at)
     }
 
@@ -428,8 +431,4 @@ impl Senders {
     pub async fn give_up(&self, primary: &Primary) -> Result<(), Refusal> {
         self.broker(&self.node.state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,7 +6,7 @@
 //! guest's own writes wait for the same disk. What is written meanwhile is found by the mark that was set before.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -14,6 +14,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -115,7 +116,7 @@ impl Reading {
     /// Lets go of the VM: the next instant can be taken.
     pub fn close(self) {
         if let Self::Slices(slices) = &self {
-            slices.end(&mut slices.lock());
+            slices.end(&mut slices.now.lock());
         }
     }
 }
@@ -158,17 +159,13 @@ struct Slice {
 }
 
 impl Slices {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Slice>> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn pause(&self, pause: Duration) {
         self.instants.runtime.block_on(async { sleep(pause).await });
     }
 
     /// Reads in the present slice, or in a new one where that is over. One read at a time: the guest is to have its share.
     fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
-        let (mut now, mut tries) = (self.lock(), 0);
+        let (mut now, mut tries) = (self.now.lock(), 0);
         loop {
             if now.as_ref().is_some_and(|slice| slice.until <= self.instants.clock.now()) {
                 self.end(&mut now);
@@ -239,6 +236,6 @@ impl Drop for Slices {
     fn drop(&mut self) {
         // Where a pass has failed the VM is let go all the same.
         let _within = self.instants.runtime.enter();
-        drop(self.lock().take());
+        drop(self.now.lock().take());
     }
 }

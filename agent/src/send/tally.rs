@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::codec;
 use landfall_proto::id::{Position, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::message::control::{Statistics, Traffic};
 use landfall_proto::model::Primary;
 use landfall_store::State;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::decide::window::{self, Ended, Window};
@@ -53,25 +54,25 @@ impl Tally {
 
     /// Goes on with the traffic of an earlier epoch's tally.
     fn follow(&self, earlier: &Self) {
-        let (was_loaded, before) = (*lock(&earlier.loaded), lock(&earlier.kept).clone());
-        let mut kept = lock(&self.kept);
+        let (was_loaded, before) = (*earlier.loaded.lock(), earlier.kept.lock().clone());
+        let mut kept = self.kept.lock();
         if was_loaded && before.relationship == kept.relationship {
             kept.traffic = before.traffic;
             kept.elsewhere = before.elsewhere;
             kept.resynced = before.resynced;
-            *lock(&self.loaded) = true;
+            *self.loaded.lock() = true;
         }
     }
 
     /// Goes on with what an earlier life of the agent counted, where that was the same sender.
     pub async fn load(&self, folder: &Path) {
-        if std::mem::replace(&mut *lock(&self.loaded), true) {
+        if std::mem::replace(&mut *self.loaded.lock(), true) {
             return;
         }
         let path = folder.join(FILE);
         let read = blocking(move || Ok(std::fs::read(&path).unwrap_or_default())).await.unwrap_or_default();
         let Ok(before) = codec::decode::<Kept>(&read) else { return };
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         if before.relationship != kept.relationship {
             return;
         }
@@ -85,7 +86,7 @@ impl Tally {
 
     /// Writes it, so that the next life of the agent goes on with it. A failure costs statistics only.
     pub async fn save(&self, folder: &Path) {
-        let (kept, path) = (lock(&self.kept).clone(), folder.join(FILE));
+        let (kept, path) = (self.kept.lock().clone(), folder.join(FILE));
         let saved = blocking(move || {
             let bytes = codec::encode(&kept).unwrap_or_default();
             let temporary = durable::temporary(&path);
@@ -99,14 +100,14 @@ impl Tally {
 
     /// Counts a cycle that has ended.
     pub fn ended(&self, cycle: &Ended) {
-        if let Some(statistics) = &mut lock(&self.kept).statistics {
+        if let Some(statistics) = &mut self.kept.lock().statistics {
             *statistics = window::counted(statistics, cycle);
         }
     }
 
     /// Counts a try that has failed, perhaps because of the network.
     pub fn failed(&self, network: bool) {
-        if let Some(statistics) = &mut lock(&self.kept).statistics {
+        if let Some(statistics) = &mut self.kept.lock().statistics {
             statistics.failures = statistics.failures.saturating_add(1);
             statistics.network_failures = statistics.network_failures.saturating_add(network.into());
         }
@@ -114,38 +115,38 @@ impl Tally {
 
     /// Counts what goes over the line: bytes of a frame, and of the content in it.
     pub fn count_traffic(&self, content: u64, frame: u64) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.traffic = kept.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
     }
 
     /// What was sent of the VM, by this node and by others before it.
     pub fn traffic(&self) -> Traffic {
-        let kept = lock(&self.kept);
+        let kept = self.kept.lock();
         kept.traffic.and(kept.elsewhere)
     }
 
     /// Takes in what other nodes say that they have sent; one that does not answer this time may have before.
     pub fn sent_elsewhere(&self, traffic: Traffic) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.elsewhere = most(kept.elsewhere, traffic);
     }
 
     /// Whether an operator's wish at `position` is still to be carried out.
     pub fn is_to_resync(&self, position: Position) -> bool {
-        lock(&self.kept).resynced.is_none_or(|done| done < position)
+        self.kept.lock().resynced.is_none_or(|done| done < position)
     }
 
     /// Notes that the wish at `position` is carried out.
     pub fn resynced(&self, position: Option<Position>) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.resynced = kept.resynced.max(position);
     }
 
     /// Begins a new window where a boundary has passed; what was counted in the one before.
     fn roll(&self, now: UnixMillis, window: Window) -> Option<Statistics> {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         let Some(statistics) = kept.statistics else {
-            if *lock(&self.loaded) {
+            if *self.loaded.lock() {
                 kept.statistics = Some(window::begun(now, window));
             }
             return None;
@@ -180,9 +181,9 @@ pub struct Tallies(Arc<Mutex<BTreeMap<VmId, Tally>>>);
 impl Tallies {
     /// The tally of the sender that `primary` names; another one's is not gone on with.
     pub fn of(&self, primary: &Primary) -> Tally {
-        let mut tallies = lock(&self.0);
+        let mut tallies = self.0.lock();
         let known = tallies.get(&primary.vm.id).filter(|tally| {
-            let kept = lock(&tally.kept);
+            let kept = tally.kept.lock();
             kept.relationship == primary.created_at && kept.sender == primary.sender_epoch
         });
         let tally = known.cloned().unwrap_or_else(|| Tally::new(primary));
@@ -198,9 +199,9 @@ impl Tallies {
     /// What this node has sent of `primary`'s VM since its replication was enabled, as the counters or the file in
     /// `folder` say.
     pub async fn traffic(&self, primary: &Primary, folder: PathBuf) -> Traffic {
-        let tally = lock(&self.0).get(&primary.vm.id).cloned();
-        if let Some(tally) = tally.filter(|tally| *lock(&tally.loaded)) {
-            let kept = lock(&tally.kept);
+        let tally = self.0.lock().get(&primary.vm.id).cloned();
+        if let Some(tally) = tally.filter(|tally| *tally.loaded.lock()) {
+            let kept = tally.kept.lock();
             return if kept.relationship == primary.created_at { kept.traffic } else { Traffic::default() };
         }
         let relationship = primary.created_at;
@@ -209,19 +210,19 @@ impl Tallies {
 
     /// What was sent of `vm`, as this node knows.
     pub fn sent(&self, vm: VmId) -> Traffic {
-        lock(&self.0).get(&vm).map(Tally::traffic).unwrap_or_default()
+        self.0.lock().get(&vm).map(Tally::traffic).unwrap_or_default()
     }
 
     /// What is counted of `vm`.
     pub fn statistics(&self, vm: VmId) -> Statistics {
-        let tally = lock(&self.0).get(&vm).cloned();
-        tally.and_then(|tally| lock(&tally.kept).statistics).unwrap_or_default()
+        let tally = self.0.lock().get(&vm).cloned();
+        tally.and_then(|tally| tally.kept.lock().statistics).unwrap_or_default()
     }
 
     /// Counts `vm` from zero.
     pub fn reset(&self, vm: VmId, now: UnixMillis) {
-        let Some(tally) = lock(&self.0).get(&vm).cloned() else { return };
-        let mut kept = lock(&tally.kept);
+        let Some(tally) = self.0.lock().get(&vm).cloned() else { return };
+        let mut kept = tally.kept.lock();
         let until = kept.statistics.map(|statistics| statistics.until).unwrap_or_default();
         kept.statistics = Some(Statistics { since: now, until, ..Statistics::default() });
     }
@@ -231,7 +232,7 @@ impl Tallies {
         let settings = state.resolved_settings();
         let now = node.outside.clock.wall();
         let window = window::window(now, settings.monitoring_start_time, settings.monitoring_interval);
-        let mut tallies = lock(&self.0);
+        let mut tallies = self.0.lock();
         tallies.retain(|vm, _| state.primaries.contains(vm));
         for (vm, tally) in tallies.iter() {
             let Some(primary) = state.primaries.get(vm) else { continue };
@@ -254,10 +255,6 @@ impl Tallies {
             node.events.record(event.with("latency_max_ms", &before.latency_max_ms));
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@
 //! Control traffic never waits for a transfer: it has a socket of its own. A session that waits for its turn stays
 //! open, because QUIC's keep-alive goes on.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::seam::{Clock, Time};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a transfer keeps its place while others wait for one: long enough to fill a line, and short enough that
@@ -32,7 +33,7 @@ impl Transfers {
 
     /// Makes it `limit` places. Transfers under way go on; fewer places take effect as they end.
     pub fn set_limit(&self, limit: usize) {
-        let mut granted = self.granted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut granted = self.granted.lock();
         if limit > *granted {
             self.places.add_permits(limit - *granted);
             *granted = limit;
@@ -103,7 +104,7 @@ mod tests {
 
     impl Clock for ByHand {
         fn now(&self) -> Time {
-            Time(Duration::from_secs(*self.0.lock().unwrap()))
+            Time(Duration::from_secs(*self.0.lock()))
         }
 
         fn wall(&self) -> landfall_proto::id::UnixMillis {
@@ -117,17 +118,17 @@ mod tests {
         let mut slow = transfers.turn(clock.clone()).await;
         let mut waiting = Box::pin(transfers.turn(clock.clone()));
         assert!((&mut waiting).now_or_never().is_none());
-        *clock.0.lock().unwrap() = 1;
+        *clock.0.lock() = 1;
         slow.renew().await;
         assert!((&mut waiting).now_or_never().is_none(), "its turn is not over");
-        *clock.0.lock().unwrap() = 2;
+        *clock.0.lock() = 2;
         let mut again = Box::pin(slow.renew());
         assert!((&mut again).now_or_never().is_none(), "somebody waits");
         let other = waiting.await;
         drop(other);
         again.await;
         assert_eq!(transfers.places.available_permits(), 0, "it has its place again");
-        *clock.0.lock().unwrap() = 9;
+        *clock.0.lock() = 9;
         slow.renew().await;
         assert_eq!(transfers.places.available_permits(), 0, "nobody waits: it goes on");
     }

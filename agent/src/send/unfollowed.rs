@@ -1,10 +1,11 @@
 //! Why a change of a VM's disks is not followed yet.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
 
 /// Why what changed in VMs could not be committed when that was tried last, one refusal a VM that this node sends.
 #[derive(Clone, Debug, Default)]
@@ -14,8 +15,8 @@ impl Unfollowed {
     /// Notes how a try ended; whether it is news that it failed so.
     pub(crate) fn record(&self, vm: VmId, ended: &Result<(), Refusal>) -> bool {
         let before = match ended {
-            Ok(()) => self.lock().remove(&vm),
-            Err(refusal) => self.lock().insert(vm, refusal.clone()),
+            Ok(()) => self.0.lock().remove(&vm),
+            Err(refusal) => self.0.lock().insert(vm, refusal.clone()),
         };
         ended.as_ref().is_err_and(|refusal| before.is_none_or(|before| before.code != refusal.code))
     }
@@ -24,11 +25,7 @@ impl Unfollowed {
     /// cannot be followed.
     pub(crate) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
         let grown = Code::of(&fault) == Some(Code::DiskGrowing);
-        self.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<VmId, Refusal>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)
     }
 }
 

@@ -8,7 +8,6 @@ use crate::level::{Form, Since};
 use crate::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, Place};
 use crate::model::{Frequency, PromotionId, VmSpec};
 use crate::refusal::Refusal;
-use crate::transport::lock;
 
 /// Renamed to [`ReplicaRequest`].
 #[deprecated(note = "renamed to ReplicaRequest")]
@@ -75,7 +74,7 @@ impl BrokerClient {
         };
         self.change(make, deadline, |answer| match answer {
             BrokerAnswer::Placed { at, passed_over } => {
-                lock(&self.state).record_location(id, &at);
+                self.state.lock().record_location(id, &at);
                 Ok((at, passed_over))
             }
             other => Err(Box::new(other)),

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS, RETRY_ABOVE};
-use crate::transport::lock;
 
 /// What to do with an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,14 +61,14 @@ struct UnderWay {
 impl Gate {
     /// Handshakes under way, in all and from `address`.
     pub(crate) fn load(&self, address: IpAddr, open: usize) -> Load {
-        let under_way = lock(&self.under_way);
+        let under_way = self.under_way.lock();
         let of_address = under_way.by_address.get(&address).copied().unwrap_or(0);
         Load { handshakes: under_way.total, of_address, open }
     }
 
     /// Counts one more until the returned value is dropped.
     pub(crate) fn enter(self: &Arc<Self>, address: IpAddr) -> Handshake {
-        let mut under_way = lock(&self.under_way);
+        let mut under_way = self.under_way.lock();
         under_way.total += 1;
         *under_way.by_address.entry(address).or_default() += 1;
         Handshake { gate: Arc::clone(self), address }
@@ -83,7 +84,7 @@ pub(crate) struct Handshake {
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        let mut under_way = lock(&self.gate.under_way);
+        let mut under_way = self.gate.under_way.lock();
         under_way.total -= 1;
         if let Some(count) = under_way.by_address.get_mut(&self.address) {
             *count -= 1;
@@ -119,6 +120,6 @@ mod tests {
         assert_eq!(gate.load(address, 0).of_address, 1);
         drop(one);
         assert_eq!(gate.load(address, 0).handshakes, 0);
-        assert!(lock(&gate.under_way).by_address.is_empty());
+        assert!(gate.under_way.lock().by_address.is_empty());
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 use crate::alpn::Alpn;
 use crate::close::Close;
@@ -13,7 +14,6 @@ use crate::id::Fingerprint;
 use crate::level::Level;
 use crate::limits::{CONNECTIONS_PER_IDENTITY, STRANGERS_MAX};
 use crate::refusal::Refusal;
-use crate::transport::lock;
 use crate::trust::{Caller, Distrust, Proven, TrustView};
 
 /// Which side opened a connection.
@@ -98,7 +98,7 @@ impl Link {
 impl Drop for Open {
     fn drop(&mut self) {
         if let Some(table) = self.table.upgrade() {
-            lock(&table.open).links.remove(&self.number);
+            table.open.lock().links.remove(&self.number);
         }
         Close::Done.apply(&self.connection, "");
     }
@@ -142,7 +142,7 @@ impl Table {
         let key = proven.key();
         let mut older = Vec::new();
         let link = {
-            let mut open = lock(&self.open);
+            let mut open = self.open.lock();
             if stranger && direction == Direction::Inbound {
                 let strangers = open.links.values().filter(|entry| entry.stranger).count();
                 if strangers >= STRANGERS_MAX {
@@ -173,11 +173,11 @@ impl Table {
 
     /// Every open connection. The lock is released first: closing one may drop it, which takes the lock.
     pub(crate) fn links(&self) -> Vec<Link> {
-        lock(&self.open).links.values().filter_map(|entry| entry.link.upgrade().map(Link)).collect()
+        self.open.lock().links.values().filter_map(|entry| entry.link.upgrade().map(Link)).collect()
     }
 
     pub(crate) fn len(&self) -> usize {
-        lock(&self.open).links.len()
+        self.open.lock().links.len()
     }
 
     /// Checks every connection against the lists again, and closes those that are no longer allowed; which those were.

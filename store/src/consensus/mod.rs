@@ -88,7 +88,7 @@ struct Inner {
     last_time: Option<UnixMillis>,
     clock: Arc<dyn Clock>,
     /// Gone once this node has stopped: a handle that still exists keeps no connection open.
-    wire: std::sync::Mutex<Option<Arc<dyn Wire>>>,
+    wire: parking_lot::Mutex<Option<Arc<dyn Wire>>>,
     lease: Duration,
     tail: Arc<Tail>,
     /// Nanoseconds of the clock until which votes are refused to others.
@@ -99,7 +99,7 @@ struct Inner {
     /// Whether somebody's log was longer when this node stood last.
     behind: Arc<AtomicBool>,
     /// The term in which this node was last asked to stand, and until when an earlier leader might have had a lease then.
-    stood: std::sync::Mutex<Option<(u64, Time)>>,
+    stood: parking_lot::Mutex<Option<(u64, Time)>>,
     /// Whether it stands when it is asked to.
     succeeds: AtomicBool,
     waiting: Semaphore,
@@ -182,14 +182,14 @@ impl Consensus {
             alone_until: Some(a_lease_on).filter(|_| began_alone && last.is_some()),
             last_time,
             clock: ground.clock,
-            wire: std::sync::Mutex::new(Some(ground.wire)),
+            wire: parking_lot::Mutex::new(Some(ground.wire)),
             lease: ground.timing.lease(),
             tail,
             hold,
             honours_hold: honours_hold && !planted::is(Bug::NoVoteHold),
             heard: AtomicU64::new(0),
             behind,
-            stood: std::sync::Mutex::new(None),
+            stood: parking_lot::Mutex::new(None),
             succeeds: AtomicBool::new(true),
             waiting: Semaphore::new(limits::PROPOSALS_WAITING),
             changing: Mutex::new(()),

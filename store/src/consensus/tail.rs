@@ -7,9 +7,9 @@
 //! cut.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use landfall_proto::planted::{self, Bug};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::Consensus;
@@ -43,7 +43,7 @@ struct Held {
 
 impl Tail {
     fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Takes in entries that are being appended, and their lengths.

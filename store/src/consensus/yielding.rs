@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -23,6 +23,7 @@ use landfall_proto::id::MemberId;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 use openraft::Snapshot;
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -105,19 +106,19 @@ impl Consensus {
     /// as the only member that its log knows of. Its data folder may have been put back from a time before there were
     /// others, whose leader calls it within a lease then.
     pub fn counts_from(&self, vote_term: u64) -> Option<Time> {
-        let stood = *self.inner.stood.lock().unwrap_or_else(PoisonError::into_inner);
+        let stood = *self.inner.stood.lock();
         let stood = stood.filter(|(term, _)| *term != vote_term && !planted::is(Bug::HeirWaitsForNobody));
         let alone = self.inner.alone_until.filter(|_| !planted::is(Bug::LoneNodeActsAtOnce));
         stood.map(|(_, until)| until).max(alone)
     }
 
     pub(super) fn wire(&self) -> MutexGuard<'_, Option<Arc<dyn Wire>>> {
-        self.inner.wire.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.wire.lock()
     }
 
     fn record_candidacy(&self, term: u64) {
         let until = self.inner.clock.now().after(self.inner.lease);
-        *self.inner.stood.lock().unwrap_or_else(PoisonError::into_inner) = Some((term, until));
+        *self.inner.stood.lock() = Some((term, until));
     }
 
     pub(super) fn record_leader(&self) {

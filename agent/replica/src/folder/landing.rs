@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::control::Point;
@@ -16,6 +15,7 @@ use landfall_proto::message::data::{ChangeSet, Extent};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
 
 use super::base::Base;
 use super::chain::Overlay;
@@ -265,7 +265,7 @@ fn at_once<T: Sync>(limit: usize, items: &[T], work: impl Fn(&T) -> Result<(), R
         return items.iter().try_for_each(work);
     }
     let (next, failed) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
-    let failures = || failed.lock().unwrap_or_else(PoisonError::into_inner);
+    let failures = || failed.lock();
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{FlockOperation, flock};
 
 use super::layout::{LOCK, Layout};
@@ -90,17 +91,17 @@ impl Shared {
 
     fn held(&self) -> MutexGuard<'_, Held> {
         // The counts are changed in single steps: a panic elsewhere leaves them true.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Keeps the names of chains as they are while one is opened.
     pub(super) fn opening(&self) -> RwLockReadGuard<'_, ()> {
-        self.names.read().unwrap_or_else(PoisonError::into_inner)
+        self.names.read()
     }
 
     /// Waits until no chain is being opened, and keeps others from it while names change.
     pub(super) fn renaming(&self) -> RwLockWriteGuard<'_, ()> {
-        self.names.write().unwrap_or_else(PoisonError::into_inner)
+        self.names.write()
     }
 
     /// Whether a point stays listed and its files as they are: somebody reads it, or will.

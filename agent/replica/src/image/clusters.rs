@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use landfall_proto::Refusal;
+use parking_lot::Mutex;
 
 use super::durable::fault;
 use super::qcow2::{self, Layer, OFFSET_BITS};
@@ -125,11 +126,11 @@ impl Clusters {
     }
 
     fn second(&self, at: u64) -> Result<Arc<Vec<u64>>, Refusal> {
-        if let Some((_, table)) = lock(&self.held).iter().find(|(held, _)| *held == at) {
+        if let Some((_, table)) = self.held.lock().iter().find(|(held, _)| *held == at) {
             return Ok(Arc::clone(table));
         }
         let table = Arc::new(qcow2::words(&self.file, &self.layer.path, at, self.layer.cluster_bytes)?);
-        let mut held = lock(&self.held);
+        let mut held = self.held.lock();
         held.truncate(TABLES_HELD - 1);
         held.push_front((at, Arc::clone(&table)));
         Ok(table)
@@ -137,7 +138,7 @@ impl Clusters {
 
     /// The cluster that `entry` says is compressed.
     pub(super) fn unpacked(&self, entry: u64) -> Result<Arc<Vec<u8>>, Refusal> {
-        if let Some((_, cluster)) = lock(&self.unpacked).as_ref().filter(|(held, _)| *held == entry) {
+        if let Some((_, cluster)) = self.unpacked.lock().as_ref().filter(|(held, _)| *held == entry) {
             return Ok(Arc::clone(cluster));
         }
         let bits = self.layer.cluster_bytes.trailing_zeros();
@@ -150,7 +151,7 @@ impl Clusters {
         let failed = |error| fault("read", &self.layer.path, &error);
         let got = read_to_end(&self.file, at, &mut packed).map_err(failed)?;
         let cluster = Arc::new(unpack(&packed[..got], bits, self.layer.zstd).map_err(failed)?);
-        *lock(&self.unpacked) = Some((entry, Arc::clone(&cluster)));
+        *self.unpacked.lock() = Some((entry, Arc::clone(&cluster)));
         Ok(cluster)
     }
 }
@@ -167,8 +168,4 @@ pub(super) fn read_to_end(file: &File, offset: u64, buffer: &mut [u8]) -> std::i
         }
     }
     Ok(got)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

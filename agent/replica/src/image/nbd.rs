@@ -11,13 +11,14 @@ use std::net::Shutdown;
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::refusal::{Class, quoted};
+use parking_lot::Mutex;
 
 use super::compare::Ranges;
 use super::nbd_handshake::{Agreed, shake_hands};
@@ -83,10 +84,6 @@ struct Seen {
     runs: Vec<(u64, bool)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Link {
     /// Takes in answers until the connection ends or says something that is no answer.
     fn listen(&self) {
@@ -96,7 +93,7 @@ impl Link {
         let why = loop {
             waiter = None;
             let asked = |handle| {
-                let (request, answer) = lock(&self.open).requests.remove(&handle)?;
+                let (request, answer) = self.open.lock().requests.remove(&handle)?;
                 waiter = Some(answer);
                 Some(request)
             };
@@ -105,7 +102,7 @@ impl Link {
                 // Nobody waits for it where the caller gave up.
                 (Ok((_, request, true)), Some(answer)) => drop(answer.send(request)),
                 (Ok((handle, request, false)), Some(answer)) => {
-                    lock(&self.open).requests.insert(handle, (request, answer.clone()));
+                    self.open.lock().requests.insert(handle, (request, answer.clone()));
                 }
                 (Ok(_), None) => {}
                 (Err(error), _) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -119,7 +116,7 @@ impl Link {
 
     /// Nothing more is read; the first reason stays.
     fn end(&self, why: String) {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.ended.get_or_insert(why);
         open.requests.clear();
         // It may be closed already.
@@ -128,10 +125,10 @@ impl Link {
 
     fn ask(&self, command: u16, offset: u64, length: u32, request: Request) -> io::Result<Receiver<Request>> {
         let (answer, answered) = channel();
-        let mut next = lock(&self.next);
+        let mut next = self.next.lock();
         *next += 1;
         {
-            let mut open = lock(&self.open);
+            let mut open = self.open.lock();
             if let Some(why) = &open.ended {
                 return Err(io::Error::other(why.clone()));
             }
@@ -186,7 +183,7 @@ impl Nbd {
         let request = answer.recv_timeout(self.deadline).map_err(|_| {
             // The reason is there already unless the server is only silent.
             self.link.end(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
-            let why = lock(&self.link.open).ended.clone().unwrap_or_default();
+            let why = self.link.open.lock().ended.clone().unwrap_or_default();
             fault(&self.export, &why)
         })?;
         let finished = request.finish().map_err(|error| {
@@ -230,7 +227,7 @@ impl Nbd {
     /// How the bytes from `offset` on are stored.
     pub fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
         let Some(allocation) = self.agreed.allocation else { return Ok(Run { hole: false, length: max }) };
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         let known = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
         // Scattered changes are read sooner than the server has searched the gigabytes behind them for holes.
         if !known && max <= READ_BYTES as u64 {

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use landfall_proto::Refusal;
+use parking_lot::Mutex;
 
 use super::regions::REGION_BYTES;
 use super::source::Readable;
@@ -183,7 +183,7 @@ impl Course<'_> {
 /// Reads pieces and works on them until there are no more, or one fails.
 fn take_pieces<T>(content: &dyn Readable, course: &Mutex<Course<'_>>, work: Work<'_, T>, filled: &Sender<Done<T>>) {
     loop {
-        let taken = course.lock().unwrap_or_else(PoisonError::into_inner).next(content);
+        let taken = course.lock().next(content);
         let Some((number, piece)) = taken else { return };
         let done = piece.and_then(|mut piece| {
             piece.buffer.resize(if piece.hole { 0 } else { piece.length as usize }, 0);

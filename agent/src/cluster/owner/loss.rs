@@ -80,7 +80,7 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
         }
         publish(&node, &state, &watch, &down);
         for member in storage.due(now, &state, &live) {
-            let (node, state) = (node.clone(), Arc::clone(&state));
+            let node = node.clone();
             let faults = async move { staging_faults(&node, member).await };
             questions.push(faults.map(move |faults| Answer::Receiver { member, faults }).boxed());
         }

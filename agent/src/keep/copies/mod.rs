@@ -21,12 +21,13 @@ pub mod owner;
 pub mod passing;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
+use parking_lot::Mutex;
 
 /// How long a copy may keep the primary waiting: one that has not staged a change set so long after the holder has, or
 /// takes nothing for so long, leaves the in-sync set before anything is acknowledged without it.
@@ -45,7 +46,7 @@ struct Inner {
 
 impl Pending {
     fn with<T>(&self, work: impl FnOnce(&mut Inner) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.0.lock())
     }
 
     /// Waits for `member` from now on.

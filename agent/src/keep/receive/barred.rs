@@ -13,9 +13,7 @@ use landfall_api::shapes::Utc;
 /// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
 pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
     if state.returns.contains(&replica.vm.id) {
-        if let Some(fault) =
-            failed_return(node.runs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).get(&replica.vm.id))
-        {
+        if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
             return Some(fault);
         }
         let message = format!("the disks that {} had here are being made a replica", replica.vm.name);

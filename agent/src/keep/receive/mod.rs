@@ -7,7 +7,7 @@ mod barred;
 mod refusing;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
@@ -22,6 +22,7 @@ use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
 use landfall_proto::{Class, Code, Refusal};
+use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -305,7 +306,7 @@ impl Receiver {
     /// Ends an earlier session over the same VM; whoever holds the receiver is told when it is replaced in turn.
     fn begin_session(&self, vm: VmId) -> watch::Receiver<bool> {
         let (begun, replaced) = watch::channel(false);
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         if let Some(earlier) = sessions.insert(vm, begun) {
             earlier.send_replace(true);
         }

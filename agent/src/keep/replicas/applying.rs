@@ -2,10 +2,11 @@
 //! the moment.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::Fqdn;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// How often a waiting applier looks at the limit again, which may have been raised meanwhile.
 const CHECK_AGAIN: Duration = Duration::from_millis(200);
@@ -20,7 +21,7 @@ pub struct Place(Applying, Fqdn);
 
 impl Applying {
     fn counts(&self) -> MutexGuard<'_, BTreeMap<Fqdn, usize>> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.0.lock()
     }
 
     /// Waits for a place for a replica of `primary`; `limit` is asked anew each time, and `None` means that there is no
@@ -28,8 +29,7 @@ impl Applying {
     pub fn enter(&self, primary: &Fqdn, limit: impl Fn() -> Option<usize>) -> Place {
         let mut counts = self.counts();
         while limit().is_some_and(|limit| counts.get(primary).is_some_and(|count| *count >= limit.max(1))) {
-            let waited = self.0.1.wait_timeout(counts, CHECK_AGAIN).unwrap_or_else(PoisonError::into_inner);
-            counts = waited.0;
+            self.0.1.wait_for(&mut counts, CHECK_AGAIN);
         }
         *counts.entry(primary.clone()).or_default() += 1;
         drop(counts);

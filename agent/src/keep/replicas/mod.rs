@@ -18,7 +18,7 @@ mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{Epoch, Root, StorageName, VmId};
@@ -27,6 +27,7 @@ use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -131,7 +132,7 @@ impl Replicas {
             return Ok(Arc::clone(store));
         }
         let store = self.opened(replica).await.inspect_err(|refusal| self.record_shut(vm, refusal))?;
-        lock(&self.shut).remove(&vm);
+        self.shut.lock().remove(&vm);
         let store = Arc::new(AsyncMutex::new(store));
         open.insert(vm, Arc::clone(&store));
         Ok(store)
@@ -155,7 +156,7 @@ impl Replicas {
 
     fn record_shut(&self, vm: VmId, refusal: &Refusal) {
         let now = self.node.outside.clock.now();
-        let before = lock(&self.shut).insert(vm, (now, refusal.clone()));
+        let before = self.shut.lock().insert(vm, (now, refusal.clone()));
         if before.is_none_or(|(_, before)| before != *refusal) {
             tracing::warn!(%vm, %refusal, "replica not opened");
             let message = format!("the replica of {vm} cannot be opened here: {}", refusal.message);
@@ -165,7 +166,7 @@ impl Replicas {
 
     /// Whether a replica could not be opened and still cannot: it is tried again from time to time.
     async fn stays_shut(&self, replica: &Replica) -> bool {
-        let Some(tried) = lock(&self.shut).get(&replica.vm.id).map(|(at, _)| *at) else { return false };
+        let Some(tried) = self.shut.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
         if self.node.outside.clock.now().since(tried) < REOPEN_INTERVAL {
             return true;
         }
@@ -181,11 +182,11 @@ impl Replicas {
     /// Closes a store whose replica is not here any more; its files stay until `leftovers` removes them.
     pub async fn close(&self, vm: VmId) {
         self.open.lock().await.remove(&vm);
-        lock(&self.figures).remove(&vm);
-        lock(&self.unread).remove(&vm);
-        lock(&self.shut).remove(&vm);
-        lock(&self.unstaged).remove(&vm);
-        lock(&self.unlisted).remove(&vm);
+        self.figures.lock().remove(&vm);
+        self.unread.lock().remove(&vm);
+        self.shut.lock().remove(&vm);
+        self.unstaged.lock().remove(&vm);
+        self.unlisted.lock().remove(&vm);
         self.spacing.forget(vm);
     }
 
@@ -240,12 +241,12 @@ impl Replicas {
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
         let unlisted = store.staged_log().is_some();
         if unlisted {
-            lock(&self.unlisted).insert(vm)
+            self.unlisted.lock().insert(vm)
         } else {
-            lock(&self.unlisted).remove(&vm)
+            self.unlisted.lock().remove(&vm)
         };
-        lock(&self.unread).insert(vm, Unread::of(store));
-        let mut figures = lock(&self.figures);
+        self.unread.lock().insert(vm, Unread::of(store));
+        let mut figures = self.figures.lock();
         let received = figures.get(&vm).map(|figures| figures.received).unwrap_or_default();
         let branches = store.branches();
         figures.insert(vm, HolderFigures { epoch, points, received, fault, damage, branches });
@@ -253,7 +254,7 @@ impl Replicas {
 
     /// Counts what came for a replica: bytes of content, or of frames.
     pub fn received(&self, vm: VmId, traffic: Traffic) {
-        if let Some(figures) = lock(&self.figures).get_mut(&vm) {
+        if let Some(figures) = self.figures.lock().get_mut(&vm) {
             figures.received = figures.received.and(traffic);
         }
     }
@@ -265,7 +266,7 @@ impl Replicas {
         if replica.receiver() == self.node.me {
             self.listed_all(vm).await;
         }
-        if let Some((_, refusal)) = lock(&self.shut).get(&vm) {
+        if let Some((_, refusal)) = self.shut.lock().get(&vm) {
             return Some(without_points(replica.epoch, refusal));
         }
         if let Some(figures) = self.known(vm, replica.epoch) {
@@ -282,8 +283,8 @@ impl Replicas {
 
     /// What was noted of a replica, and what is wrong with it since.
     fn known(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
-        let figures = lock(&self.figures).get(&vm).cloned()?;
-        let unstaged = || lock(&self.unstaged).get(&vm).map(|(_, refusal)| refusal.to_string());
+        let figures = self.figures.lock().get(&vm).cloned()?;
+        let unstaged = || self.unstaged.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
         // Without a point there is nothing yet that could run.
         let obstacle = || self.obstacles.of(vm).filter(|_| !figures.points.is_empty()).map(|found| found.to_string());
         Some(HolderFigures { epoch, fault: figures.fault.clone().or_else(unstaged).or_else(obstacle), ..figures })
@@ -293,7 +294,7 @@ impl Replicas {
     /// acknowledged, and is listed by `copies::complete`.
     async fn listed_all(&self, vm: VmId) {
         let begun = Instant::now();
-        while lock(&self.unlisted).contains(&vm) && begun.elapsed() < LISTED_WITHIN {
+        while self.unlisted.lock().contains(&vm) && begun.elapsed() < LISTED_WITHIN {
             sleep(LISTED_CHECK).await;
         }
     }
@@ -301,10 +302,10 @@ impl Replicas {
     /// What cannot be staged here just now: storage locations by the VM service's own synced probe, which a hung disk
     /// does not hold up, and replicas that failed or could not be opened.
     pub fn faults(&self) -> StagingFaults {
-        let failed = lock(&self.figures).clone().into_iter().filter_map(|(vm, figures)| Some((vm, figures.fault?)));
+        let failed = self.figures.lock().clone().into_iter().filter_map(|(vm, figures)| Some((vm, figures.fault?)));
         let mut replicas: BTreeMap<VmId, String> = failed.collect();
-        replicas.extend(lock(&self.unstaged).iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
-        replicas.extend(lock(&self.shut).iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
+        replicas.extend(self.unstaged.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
+        replicas.extend(self.shut.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
         StagingFaults::new(self.node.vms.storage_faults(), replicas)
     }
 
@@ -336,7 +337,7 @@ impl Replicas {
 
     /// Notes that somebody reads the replica's files, until that is dropped.
     pub(crate) fn read(&self, vm: VmId) -> Reading {
-        *lock(&self.readers).entry(vm).or_default() += 1;
+        *self.readers.lock().entry(vm).or_default() += 1;
         Reading { vm, readers: Arc::clone(&self.readers) }
     }
 
@@ -347,18 +348,18 @@ impl Replicas {
 
     /// How many read the replica's files.
     pub(crate) fn reader_count(&self, vm: VmId) -> u32 {
-        lock(&self.readers).get(&vm).copied().unwrap_or(0)
+        self.readers.lock().get(&vm).copied().unwrap_or(0)
     }
 
     /// Whether a replica is known to have points in a state; not where it was not opened yet.
     pub(crate) fn has_points_in(&self, vm: VmId, wanted: PointState) -> bool {
-        let figures = lock(&self.figures);
+        let figures = self.figures.lock();
         figures.get(&vm).is_some_and(|figures| figures.points.iter().any(|point| point.state == wanted))
     }
 
     /// What is to be read back of a replica; `None` where it was not opened yet, or has no point.
     pub(crate) fn unread(&self, vm: VmId) -> Option<Unread> {
-        lock(&self.unread).get(&vm).copied().flatten()
+        self.unread.lock().get(&vm).copied().flatten()
     }
 
     /// Sets the files of a replica aside that is not received here, provided that they are still those that were
@@ -399,7 +400,7 @@ pub(crate) struct Reading {
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        let mut readers = lock(&self.readers);
+        let mut readers = self.readers.lock();
         if let Some(count) = readers.get_mut(&self.vm) {
             *count -= 1;
             if *count == 0 {
@@ -411,8 +412,4 @@ impl Drop for Reading {
 
 fn make_folder(folder: &Path) -> Result<(), Refusal> {
     std::fs::create_dir_all(folder).map_err(|error| durable::fault("create", folder, &error))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,11 @@
 //! What keeps a replica on this node from running as a VM: noted by [`crate::failover`], reported with its figures.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use parking_lot::Mutex;
 
 /// One obstacle a VM, while it lasts.
 #[derive(Clone, Debug, Default)]
@@ -13,12 +14,12 @@ pub struct Obstacles(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 impl Obstacles {
     /// What keeps `vm` from running here, where something does.
     pub fn of(&self, vm: VmId) -> Option<Refusal> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).cloned()
+        self.0.lock().get(&vm).cloned()
     }
 
     /// Notes what was found; whether that is a new obstacle.
     pub(crate) fn note(&self, vm: VmId, found: Option<Refusal>) -> bool {
-        let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.0.lock();
         match found {
             Some(refusal) => {
                 let code = refusal.code.clone();
@@ -33,6 +34,6 @@ impl Obstacles {
 
     /// Forgets every VM that is not `wanted`.
     pub(crate) fn retain(&self, wanted: impl Fn(VmId) -> bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|vm, _| wanted(*vm));
+        self.0.lock().retain(|vm, _| wanted(*vm));
     }
 }

@@ -7,8 +7,8 @@
 //! A damaged point stays listed as such until retention takes it, so that an operator sees why it cannot be had. A
 //! point whose overlay cannot be opened is read back immediately, because nothing can be built upon that overlay.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use landfall_proto::id::VmId;
@@ -16,6 +16,7 @@ use landfall_proto::message::control::ProofFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use parking_lot::Mutex;
 
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::readings::{Proven, Reading};
@@ -42,7 +43,7 @@ impl Replicas {
     /// Begins to read a point back, the newest where none is named, or says how far that is where it has begun. With
     /// `begin` false it only says.
     pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
-        let found = self.proving.0.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).cloned();
+        let found = self.proving.0.lock().get(&vm).cloned();
         let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
         match named.filter(|found| !begin || !found.is_over()) {
             Some(found) => found.figures(),
@@ -73,7 +74,7 @@ impl Replicas {
         let (read, ended) = (AtomicU64::new(0), Mutex::new(None));
         let reading = Arc::new(Reading { point: pinned.entry().clone(), known, bytes, read, ended });
         let (this, shown, replica) = (self.clone(), Arc::clone(&reading), replica.clone());
-        self.proving.0.lock().unwrap_or_else(PoisonError::into_inner).insert(replica.vm.id, Arc::clone(&reading));
+        self.proving.0.lock().insert(replica.vm.id, Arc::clone(&reading));
         let in_use = self.read(replica.vm.id);
         self.node().tasks.spawn(async move {
             let (looks, seen) = (this.clone(), Arc::clone(&shown));
@@ -91,7 +92,7 @@ impl Replicas {
                 Ok(damage) => this.take_proof(&replica, &shown, damage).await,
                 Err(refusal) => Err(refusal),
             };
-            *shown.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(proven);
+            *shown.ended.lock() = Some(proven);
         });
         Ok(reading)
     }

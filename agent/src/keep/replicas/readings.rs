@@ -1,14 +1,15 @@
 //! The points that are being read back on this node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::ProofFigures;
 use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::proofs::Damage;
+use parking_lot::Mutex;
 
 /// The points that are being read back, the last one of each VM.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +38,7 @@ pub(crate) struct Proven {
 
 impl Reading {
     pub(crate) fn figures(&self) -> Result<ProofFigures, Refusal> {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner).clone().transpose()?;
+        let ended = self.ended.lock().clone().transpose()?;
         Ok(ProofFigures {
             point: self.point.sequence,
             root: self.point.root,
@@ -50,6 +51,6 @@ impl Reading {
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.ended.lock().is_some()
     }
 }

@@ -10,7 +10,7 @@ use landfall_proto::model::Replica;
 use landfall_store::State;
 use tokio::time::timeout;
 
-use super::{REGISTER_DEADLINE, Replicas, lock};
+use super::{REGISTER_DEADLINE, Replicas};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 use landfall_api::events::Happening;
@@ -74,9 +74,9 @@ impl Replicas {
             let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
             let present = replicas.contains(&vm);
             // A list may be older than the registration: what is missing was lost only if an earlier list had it.
-            let lost = !present && lock(&self.listed).remove(&vm);
+            let lost = !present && self.listed.lock().remove(&vm);
             if present {
-                lock(&self.listed).insert(vm);
+                self.listed.lock().insert(vm);
             }
             self.check_room(replica).await;
             if self.stays_shut(replica).await || (registered && !lost) {
@@ -84,7 +84,7 @@ impl Replicas {
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
                 Ok(Ok(())) => {
-                    lock(&self.let_go).remove(&vm);
+                    self.let_go.lock().remove(&vm);
                     let epoch = replica.epoch;
                     self.node.registered.send_modify(|registered| {
                         Arc::make_mut(registered).insert(vm, epoch);
@@ -96,12 +96,12 @@ impl Replicas {
         }
         self.close_others(state, &due).await;
         let registered = Arc::clone(&self.node.registered.borrow());
-        lock(&self.let_go).retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
+        self.let_go.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
         for vm in replicas {
             let mine = state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == self.node.me);
-            let goes = !mine && self.node.consensus.status().leader.is_some() && lock(&self.let_go).insert(vm);
+            let goes = !mine && self.node.consensus.status().leader.is_some() && self.let_go.lock().insert(vm);
             if goes && !self.unregister(service.as_ref(), vm).await {
-                lock(&self.let_go).remove(&vm);
+                self.let_go.lock().remove(&vm);
             }
         }
         for vm in registered.keys().filter(|vm| due(vm)) {

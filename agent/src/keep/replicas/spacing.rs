@@ -2,12 +2,13 @@
 //! `decide/points.rs`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
+use parking_lot::Mutex;
 
 use crate::decide::points;
 use crate::node::Node;
@@ -39,7 +40,7 @@ impl Spacing {
     fn since(&self, vm: VmId, listed: &Manifest, interval: Duration, now: Time) -> Option<Duration> {
         let last = listed.points.iter().rev().find(|point| point.stays)?;
         let newest = listed.newest()?;
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         let seen = seen.entry(vm).or_insert(Seen { sequence: 0, at: now, credited: Duration::ZERO });
         if seen.sequence != last.sequence {
             let credited = points::credited(newest.taken_at, last.taken_at, interval);
@@ -52,12 +53,12 @@ impl Spacing {
     pub fn listed(&self, node: &Node, vm: VmId, listed: &Manifest) {
         if let Some(newest) = listed.newest().filter(|newest| newest.stays) {
             let seen = Seen { sequence: newest.sequence, at: node.outside.clock.now(), credited: Duration::ZERO };
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(vm, seen);
+            self.0.lock().insert(vm, seen);
         }
     }
 
     /// Forgets a replica that is not here any more.
     pub fn forget(&self, vm: VmId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&vm);
+        self.0.lock().remove(&vm);
     }
 }

@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 
-use super::{Replicas, lock};
+use super::Replicas;
 use crate::node::blocking::blocking;
 use landfall_replica::image::durable::{self, fault};
 
@@ -30,12 +30,12 @@ impl Replicas {
         let now = self.node.outside.clock.now();
         match refusal {
             Some(refusal) if durable::is_fault(refusal) => {
-                lock(&self.unstaged).insert(vm, (now, refusal.clone()));
+                self.unstaged.lock().insert(vm, (now, refusal.clone()));
             }
             // Whatever else was wrong was not this node's disk.
             Some(_) => {}
             None => {
-                lock(&self.unstaged).remove(&vm);
+                self.unstaged.lock().remove(&vm);
             }
         }
     }
@@ -43,7 +43,7 @@ impl Replicas {
     /// Looks whether something could be staged of a replica again, where nobody has tried for a while.
     pub(super) async fn check_room(&self, replica: &Replica) {
         let vm = replica.vm.id;
-        let Some((tried, _)) = lock(&self.unstaged).get(&vm).cloned() else { return };
+        let Some((tried, _)) = self.unstaged.lock().get(&vm).cloned() else { return };
         let patience = self.node.state().resolved_settings().node_down_after * PATIENCE;
         if self.node.outside.clock.now().since(tried) < patience {
             return;

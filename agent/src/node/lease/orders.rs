@@ -1,6 +1,6 @@
 //! An order to give the CAP away, and the owner's part in carrying it out.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{MemberId, Term};
@@ -8,6 +8,7 @@ use landfall_proto::model::{Command, Proposal};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_store::consensus::{ProposeError, Yielding};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +50,7 @@ pub(crate) struct Orders {
 
 impl Orders {
     pub(crate) fn place(&self, order: Order) -> Result<(), Refusal> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if waiting.is_some() {
             return Err(Refusal::new(Class::Failed, "busy", "the CAP is already being handed over")
                 .remedy("check `landfall broker status` in a few seconds"));
@@ -60,7 +61,7 @@ impl Orders {
     }
 
     pub(crate) fn take(&self) -> Option<Order> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.waiting.lock().take()
     }
 }
 
@@ -90,7 +91,7 @@ impl Owner {
                 order.end(Err(why_not.remedy("nothing was changed; try again, or name another node")));
                 continue;
             }
-            *self.orders.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(order);
+            *self.orders.waiting.lock() = Some(order);
             if left.is_zero() {
                 return None;
             }

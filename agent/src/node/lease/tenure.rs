@@ -7,7 +7,7 @@
 //! An owner stops acting in one way only, `Owner::step_down`, whatever the reason: what it holds as the owner is given
 //! back there ([`GiveBack`]), before anybody else may own the CAP.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,6 +17,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
 use landfall_store::consensus::{Consensus, ProposeError, Yielding};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -108,7 +109,7 @@ impl Owner {
 
     /// Has `held` be given back whenever this agent stops acting as the owner, in the order of these calls.
     pub fn gives_back(&self, held: Arc<dyn GiveBack>) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).push(held);
+        self.held.lock().push(held);
     }
 
     /// Claims and holds the CAP whenever this agent leads, until the task is dropped.
@@ -148,7 +149,7 @@ impl Owner {
     /// Stops acting: the one way in which a tenure ends. An error says what may still be held here.
     async fn step_down(&self, term: Term) -> Result<(), Refusal> {
         self.tenure.send_replace(None);
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut held = self.held.lock().clone();
         held.retain(|_| !planted::is(Bug::NothingGivenBack));
         let mut result = Ok(());
         for held in held {

@@ -40,9 +40,7 @@ async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Poin
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
     let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
-        reported.extend(
-            copies(control, &state, replica).await.into_iter().map(|(member, figures)| (member, figures.points)),
-        );
+        reported.extend(copies(control, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
         reported.insert(receiver, points.clone());
     }
     let show = |mut point: Point| {

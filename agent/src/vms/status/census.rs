@@ -140,13 +140,13 @@ pub(crate) async fn figures(control: &Parts, member: MemberId, vm: VmId) -> Opti
 
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
 /// and answer.
-pub(crate) async fn copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
-    let all = figures_of_copies(control, state, replica).await.into_iter();
+pub(crate) async fn copies(control: &Parts, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = figures_of_copies(control, replica).await.into_iter();
     all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
 }
 
 /// All that those nodes say of it.
-pub(crate) async fn figures_of_copies(control: &Parts, state: &State, replica: &Replica) -> Vec<(MemberId, Figures)> {
+pub(crate) async fn figures_of_copies(control: &Parts, replica: &Replica) -> Vec<(MemberId, Figures)> {
     let view = control.node.view.borrow().clone();
     let up = |member: MemberId| member == control.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));

@@ -141,11 +141,8 @@ pub(crate) async fn primary_status(
 
 async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (VmStatus, Option<HolderFigures>) {
     let asked = figures(control, replica.receiver(), replica.vm.id);
-    let (holder, copies, run) = tokio::join!(
-        asked,
-        figures_of_copies(control, state, replica),
-        failed_over::run(control, state, replica.vm.id)
-    );
+    let (holder, copies, run) =
+        tokio::join!(asked, figures_of_copies(control, replica), failed_over::run(control, state, replica.vm.id));
     let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
     let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
     let holder = holder.and_then(|figures| figures.holder);

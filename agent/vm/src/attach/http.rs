@@ -1,7 +1,7 @@
 //! HTTP requests over a unix socket, each with a deadline and a bounded answer, over connections that are kept.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
@@ -170,8 +171,8 @@ impl Socket {
         }
     }
 
-    fn kept(&self) -> std::sync::MutexGuard<'_, Vec<Open>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn kept(&self) -> parking_lot::MutexGuard<'_, Vec<Open>> {
+        self.kept.lock()
     }
 
     /// Nobody answers there, or nobody who is understood.

@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::disk_image::Print;
 use super::group::Session;
-use super::locked;
 use super::owner::PRIVATE;
 use super::vm::Vm;
 use crate::service::{FreezeId, FreezeMethod, Thawed, VmState};
@@ -114,7 +114,7 @@ impl Drop for Clones {
 impl Freeze {
     /// Notes that the VM is about to be stopped; refused where that cannot be told to the next life of the service.
     pub(super) fn stopping(&self, session: Session, now: Time) -> Result<(), Refusal> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         self.mark.set()?;
         state.session = Some(session);
         state.since = Some(now);
@@ -123,12 +123,12 @@ impl Freeze {
 
     /// Notes that the VM stood still before: somebody else stopped it, and the thaw does not let it go on.
     pub(super) fn found_still(&self, session: Session) {
-        locked(&self.state).session = Some(session);
+        self.state.lock().session = Some(session);
     }
 
     /// Lets the VM go on, once, where this freeze has stopped it.
     pub(super) fn go_on(&self, clock: &dyn Clock) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if let Some(since) = state.since.take() {
             if let Some(session) = state.session {
                 session.go_on();
@@ -140,7 +140,7 @@ impl Freeze {
 
     /// Keeps what the instant rests on; refused where the time was up meanwhile.
     pub(super) fn retain(&self, instant: Instant) -> Result<(), Refusal> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if state.ended {
             return Err(Refusal::new(
                 Class::Failed,
@@ -157,7 +157,7 @@ impl Freeze {
     /// Ends it without a thaw: the time is up, or the VM was changed.
     pub(super) fn end(&self, clock: &dyn Clock) {
         self.go_on(clock);
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.ended = true;
         state.instant = None;
         if let Some(timer) = state.timer.take() {
@@ -167,12 +167,12 @@ impl Freeze {
 
     /// Whether it still stands.
     pub(super) fn is_open(&self) -> bool {
-        !locked(&self.state).ended
+        !self.state.lock().ended
     }
 
     /// Remembers the task that ends it in time.
     pub(super) fn timed_by(&self, timer: AbortHandle) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if state.ended {
             timer.abort();
         }
@@ -181,7 +181,7 @@ impl Freeze {
 
     /// Whether what was read up to now was one instant.
     fn held(&self, now: Time) -> bool {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let Some(instant) = state.instant.as_ref().filter(|_| !state.ended && now < self.until) else { return false };
         let unchanged = instant.prints.iter().all(|(path, print)| Print::take(path) == Some(*print));
         match instant.method {
@@ -202,7 +202,7 @@ pub(super) struct Freezes(Mutex<BTreeMap<FreezeId, Arc<Freeze>>>);
 impl Freezes {
     /// Enters a freeze of `vm`; refused where one stands already, or too many do.
     pub(super) fn open(&self, id: FreezeId, vm: &Arc<Vm>, until: Time, mark: Mark) -> Result<Arc<Freeze>, Refusal> {
-        let mut freezes = locked(&self.0);
+        let mut freezes = self.0.lock();
         if freezes.values().any(|freeze| freeze.is_open() && Arc::ptr_eq(&freeze.vm, vm)) {
             return Err(frozen(vm));
         }
@@ -224,30 +224,30 @@ impl Freezes {
 
     /// The freeze of `vm` that stands.
     pub(super) fn of(&self, vm: &Vm) -> Option<Arc<Freeze>> {
-        let freezes = locked(&self.0);
+        let freezes = self.0.lock();
         freezes.values().find(|freeze| freeze.is_open() && std::ptr::eq(&*freeze.vm, vm)).cloned()
     }
 
     /// Ends the freeze and tells how it was. One that is not known (any more) has not held.
     pub(super) fn thaw(&self, id: FreezeId, clock: &dyn Clock) -> Thawed {
-        let Some(freeze) = locked(&self.0).remove(&id) else {
+        let Some(freeze) = self.0.lock().remove(&id) else {
             return Thawed { held: false, stood_still_micros: 0 };
         };
         let held = freeze.held(clock.now());
         freeze.end(clock);
-        let stood = locked(&freeze.state).stood.as_micros();
+        let stood = freeze.state.lock().stood.as_micros();
         Thawed { held, stood_still_micros: u64::try_from(stood).unwrap_or(u64::MAX) }
     }
 
     /// Drops a freeze that came to nothing.
     pub(super) fn drop_failed(&self, freeze: &Freeze, clock: &dyn Clock) {
         freeze.end(clock);
-        locked(&self.0).remove(&freeze.id);
+        self.0.lock().remove(&freeze.id);
     }
 
     /// Lets every VM go on.
     pub(super) fn end_all(&self, clock: &dyn Clock) {
-        for freeze in locked(&self.0).values() {
+        for freeze in self.0.lock().values() {
             freeze.end(clock);
         }
     }

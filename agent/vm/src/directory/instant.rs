@@ -31,7 +31,7 @@ const CLONE_PREFIX: &str = ".landfall-freeze-";
 
 /// Takes the instant for `freeze`. On refusal the VM goes on; the caller drops the freeze.
 pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
-    let mut core = super::locked(&freeze.vm.core);
+    let mut core = freeze.vm.core.lock();
     let processes = freeze.vm.refresh(inner, &mut core)?;
     if core.file.role == VmRole::Replica {
         return Err(Refusal::new(Class::Refused, "vm_is_replica", format!("VM {} is a replica here", core.id))

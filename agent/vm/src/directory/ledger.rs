@@ -5,16 +5,16 @@ pub(super) mod disks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::disks::Disks;
+use super::durable;
 use super::group::Session;
 use super::owner::PRIVATE;
-use super::{durable, locked};
 use crate::vm_path::unusable;
 
 /// The largest ledger that is read: 4,096 VMs of a few hundred bytes, with room.
@@ -112,13 +112,13 @@ impl Ledger {
         content.next = first + RESERVE;
         let disks = Disks::open(&file)?;
         let ledger = Self { file, content: Mutex::new((content, first)), disks };
-        ledger.save(&locked(&ledger.content).0)?;
+        ledger.save(&ledger.content.lock().0)?;
         Ok(ledger)
     }
 
     /// A number that was never used at this path.
     pub(super) fn number(&self) -> Result<u64, Refusal> {
-        let (content, given) = &mut *locked(&self.content);
+        let (content, given) = &mut *self.content.lock();
         if *given == content.next {
             content.next += RESERVE;
             if let Err(refusal) = self.save(content) {
@@ -132,12 +132,12 @@ impl Ledger {
 
     /// What is remembered of `vm`.
     pub(super) fn get(&self, vm: VmId) -> Option<Entry> {
-        locked(&self.content).0.vms.get(&vm).cloned()
+        self.content.lock().0.vms.get(&vm).cloned()
     }
 
     /// Everything that is remembered.
     pub(super) fn all(&self) -> BTreeMap<VmId, Entry> {
-        locked(&self.content).0.vms.clone()
+        self.content.lock().0.vms.clone()
     }
 
     /// Remembers `entry` of `vm`, or forgets it. With the mark of its processes it is about to run.
@@ -145,7 +145,7 @@ impl Ledger {
         if entry.as_ref().is_some_and(|entry| entry.token.is_some()) {
             self.disks.used(vm)?;
         }
-        let (content, _) = &mut *locked(&self.content);
+        let (content, _) = &mut *self.content.lock();
         if content.vms.get(&vm) == entry.as_ref() {
             return Ok(());
         }
@@ -165,12 +165,12 @@ impl Ledger {
 
     /// Whether `vm` may not be started.
     pub(super) fn is_locked(&self, vm: VmId) -> bool {
-        locked(&self.content).0.locked.contains(&vm)
+        self.content.lock().0.locked.contains(&vm)
     }
 
     /// Locks `vm`, so that it cannot be started, or unlocks it.
     pub(super) fn lock(&self, vm: VmId, lock: bool) -> Result<(), Refusal> {
-        let (content, _) = &mut *locked(&self.content);
+        let (content, _) = &mut *self.content.lock();
         if content.locked.contains(&vm) == lock {
             return Ok(());
         }

@@ -36,7 +36,7 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -44,6 +44,7 @@ use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 pub use launch::{Launcher, launch};
@@ -64,7 +65,7 @@ use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
 pub use crate::vm_path::service_socket;
 pub use crate::vm_path::settings::{applied_settings, settings_file};
-use crate::vm_path::{durable, locked, settings, unreadable};
+use crate::vm_path::{durable, settings, unreadable};
 
 /// The longest that an instant can be asked for: a full comparison of a large disk, read at 1 GiB/s.
 pub const HOLD_MAX: Duration = Duration::from_secs(3600);
@@ -226,7 +227,7 @@ async fn scan_forever(inner: Arc<Inner>) {
             _ => {}
         }
         told.clone_from(&refusal);
-        *locked(&inner.scanned) = (inner.options.clock.now(), refusal);
+        *inner.scanned.lock() = (inner.options.clock.now(), refusal);
     }
 }
 
@@ -244,7 +245,7 @@ impl VmService for Directory {
     async fn probe(&self) -> Result<(), Refusal> {
         let now = self.inner.options.clock.now();
         let fault = self.inner.own.report(&*self.inner.options.clock).fault;
-        let (at, refusal) = locked(&self.inner.scanned).clone();
+        let (at, refusal) = self.inner.scanned.lock().clone();
         let silent = now.since(at);
         let slow = (silent > SCAN_SLOW + self.inner.options.scan_every)
             .then(|| format!("the VM folders have not been read for {} s", silent.as_secs()));
@@ -310,7 +311,7 @@ impl VmService for Directory {
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         let (inner, vm) = (self.inner.clone(), self.find(vm)?);
         blocking(move || {
-            let session = locked(&vm.core).group.as_ref().map(|group| group.session);
+            let session = vm.core.lock().group.as_ref().map(|group| group.session);
             session.inspect(|session| shutdown::ask(*session, &*inner.options.clock));
             vm.stop(&inner, session.is_some())
         })
@@ -320,8 +321,7 @@ impl VmService for Directory {
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let (inner, command) = (self.inner.clone(), command.to_vec());
         blocking(move || {
-            let known =
-                locked(&inner.catalog).iter().find(|(_, found)| found.id == vm).map(|(folder, _)| folder.clone());
+            let known = inner.catalog.lock().iter().find(|(_, found)| found.id == vm).map(|(folder, _)| folder.clone());
             let folder = known.unwrap_or_else(|| inner.replica_folder(vm));
             program::check(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
         })

@@ -8,7 +8,7 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use super::vm::Vm;
-use super::{Inner, durable, launch, locked, unreadable, vm_file, written};
+use super::{Inner, durable, launch, unreadable, vm_file, written};
 use crate::service::{Registration, VmRole};
 
 impl Inner {
@@ -51,7 +51,7 @@ impl Inner {
         self.home.check()?;
         let found = self.vms().into_iter().find(|vm| vm.id == id);
         let found = found.ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
-        let core = locked(&found.core);
+        let core = found.core.lock();
         match core.file.role {
             VmRole::Primary => Ok(()),
             VmRole::FailedOver => {
@@ -71,7 +71,7 @@ impl Inner {
         self.home.check()?;
         let own = |vm: &Arc<Vm>| vm.id == id && vm.shown().role == VmRole::Primary;
         let Some(vm) = self.vms().into_iter().find(own) else { return Ok(()) };
-        let core = locked(&vm.core);
+        let core = vm.core.lock();
         if core.group.is_some() {
             return Err(Refusal::new(Class::Refused, "vm_runs", format!("VM {id} runs on this node"))
                 .field("vm")
@@ -93,7 +93,7 @@ impl Inner {
         let replicas = self.vms();
         let replicas = replicas.iter().filter(|found| found.id == vm && found.shown().role != VmRole::Primary);
         for replica in replicas {
-            let folder = locked(&replica.core).folder.clone();
+            let folder = replica.core.lock().folder.clone();
             let failed = |error: std::io::Error| unreadable(&folder.display().to_string(), &error);
             match std::fs::remove_file(folder.join(vm_file::VM_FILE)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -19,7 +19,7 @@ use super::sight::Fate;
 use super::vm::{MachineView, Vm};
 use super::vm_core::Core;
 use super::vm_file::{VM_FILE, VmFile};
-use super::{Inner, folders, locked, sight, unreadable};
+use super::{Inner, folders, sight, unreadable};
 
 /// How long one scan waits for images; what takes longer goes on beside the next scans.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ impl Inner {
             Err(refusal) => (Vec::new(), Some(refusal)),
         };
         if let Some(refusal) = &unseen {
-            self.vms().iter().filter_map(|vm| try_core(vm)).for_each(|mut core| core.hide(refusal.clone()));
+            self.vms().iter().filter_map(|vm| vm.core.try_lock()).for_each(|mut core| core.hide(refusal.clone()));
         }
         for (folder, vm) in retiring {
             self.retire(folder, vm);
@@ -67,7 +67,7 @@ impl Inner {
     /// cannot be known.
     fn follow_folders(&self) -> Result<Vec<(PathBuf, Arc<Vm>)>, Refusal> {
         self.home.check()?;
-        let known = locked(&self.catalog).keys().cloned().collect();
+        let known = self.catalog.lock().keys().cloned().collect();
         let found = folders::read_all(&self.options.path, &known)?;
         // Something may have been mounted meanwhile.
         self.home.check()?;
@@ -80,10 +80,10 @@ impl Inner {
     /// there is to it, such as processes of what the folder was before: a scan sees to those. No scan runs meanwhile.
     pub(super) fn take_in_replica(&self, folder: &Path) -> bool {
         let Some(found) = folders::read(folder).filter(|found| found.fault.is_none()) else { return false };
-        let known = locked(&self.catalog).get(folder).cloned();
+        let known = self.catalog.lock().get(folder).cloned();
         let vm = match known {
             Some(vm) => {
-                let same = try_core(&vm).filter(|core| found.file.id == Some(core.id) && core.group.is_none());
+                let same = vm.core.try_lock().filter(|core| found.file.id == Some(core.id) && core.group.is_none());
                 let (Some(mut core), false) = (same, vm.retiring.load(Ordering::Acquire)) else { return false };
                 redefine(&mut core, found);
                 drop(core);
@@ -92,12 +92,12 @@ impl Inner {
             None => {
                 let id = self.identity(folder, &found.file);
                 let vm = Vm::found(self, id, folder, found);
-                locked(&self.catalog).insert(folder.to_owned(), vm.clone());
+                self.catalog.lock().insert(folder.to_owned(), vm.clone());
                 vm
             }
         };
         self.mark_twins(&BTreeMap::new(), |id| id == vm.id);
-        if try_core(&vm).is_none_or(|core| core.group.is_some()) {
+        if vm.core.try_lock().is_none_or(|core| core.group.is_some()) {
             return false;
         }
         vm.check(self, &MachineView::default());
@@ -106,7 +106,7 @@ impl Inner {
 
     /// Every VM that is here, or whose processes have not ended yet though its folder is gone.
     pub(super) fn vms(&self) -> Vec<Arc<Vm>> {
-        locked(&self.catalog).values().cloned().collect()
+        self.catalog.lock().values().cloned().collect()
     }
 
     fn read_machine(&self, number: u64) -> Result<MachineView, Refusal> {
@@ -115,21 +115,21 @@ impl Inner {
         let vms = self.vms();
         let starting = vms
             .iter()
-            .any(|vm| vm.core.try_lock().is_ok_and(|core| core.desired == DesiredState::Start && core.may_run()));
+            .any(|vm| vm.core.try_lock().is_some_and(|core| core.desired == DesiredState::Start && core.may_run()));
         let writers = if starting || number.is_multiple_of(WRITERS_EVERY) {
             let files: BTreeSet<FileId> = vms.iter().flat_map(|vm| vm.files()).collect();
             let writers = foreign::writers(&files, &processes);
-            locked(&self.writers).clone_from(&writers);
+            self.writers.lock().clone_from(&writers);
             writers
         } else {
-            locked(&self.writers).clone()
+            self.writers.lock().clone()
         };
         Ok(MachineView { processes, writers, lockers })
     }
 
     /// Takes over what the folders say. Returns the VMs whose folders are gone.
     fn reconcile(&self, mut folders: BTreeMap<PathBuf, Found>) -> Vec<(PathBuf, Arc<Vm>)> {
-        let catalog = locked(&self.catalog).clone();
+        let catalog = self.catalog.lock().clone();
         let mut gone: BTreeMap<PathBuf, Arc<Vm>> = BTreeMap::new();
         for (folder, vm) in &catalog {
             if vm.retiring.load(Ordering::Acquire) {
@@ -137,7 +137,7 @@ impl Inner {
                 folders.remove(folder);
                 continue;
             }
-            let Some(mut core) = try_core(vm) else {
+            let Some(mut core) = vm.core.try_lock() else {
                 folders.remove(folder);
                 continue;
             };
@@ -159,7 +159,7 @@ impl Inner {
         for (folder, found) in folders {
             let id = self.identity(&folder, &found.file);
             let vm = Vm::found(self, id, &folder, found);
-            locked(&self.catalog).insert(folder, vm);
+            self.catalog.lock().insert(folder, vm);
         }
         self.mark_twins(&gone, |_| true);
         gone.into_iter().collect()
@@ -170,7 +170,7 @@ impl Inner {
         let old_names: Vec<PathBuf> = gone.keys().cloned().collect();
         for old in old_names {
             let Some(vm) = gone.get(&old).cloned() else { continue };
-            let Some(mut core) = try_core(&vm) else { continue };
+            let Some(mut core) = vm.core.try_lock() else { continue };
             let mut same = folders.iter().filter(|(_, found)| found.file.id == Some(core.id));
             let (Some((new, _)), None) = (same.next(), same.next()) else { continue };
             if old.exists() {
@@ -189,7 +189,7 @@ impl Inner {
                 }
                 drop(core);
                 gone.remove(&old);
-                let mut catalog = locked(&self.catalog);
+                let mut catalog = self.catalog.lock();
                 catalog.remove(&old);
                 catalog.insert(new, vm);
             }
@@ -211,7 +211,7 @@ impl Inner {
     /// Tells VMs of the same identity of each other, of the identities that are `due`.
     fn mark_twins(&self, gone: &BTreeMap<PathBuf, Arc<Vm>>, due: impl Fn(VmId) -> bool) {
         let mut by_id: BTreeMap<VmId, Vec<(PathBuf, Arc<Vm>)>> = BTreeMap::new();
-        for (folder, vm) in locked(&self.catalog).iter().filter(|(_, vm)| due(vm.id)) {
+        for (folder, vm) in self.catalog.lock().iter().filter(|(_, vm)| due(vm.id)) {
             if !gone.contains_key(folder) && !vm.retiring.load(Ordering::Acquire) {
                 by_id.entry(vm.id).or_default().push((folder.clone(), vm.clone()));
             }
@@ -219,7 +219,7 @@ impl Inner {
         for same in by_id.values() {
             for (folder, vm) in same {
                 let other = same.iter().map(|(other, _)| other).find(|other| *other != folder);
-                if let Some(mut core) = try_core(vm) {
+                if let Some(mut core) = vm.core.try_lock() {
                     core.twin = other.cloned();
                 }
             }
@@ -231,7 +231,7 @@ impl Inner {
         vm.retiring.store(true, Ordering::Release);
         let inner = self.clone();
         spawn_blocking(move || match vm.retire(&inner) {
-            Ok(()) => _ = locked(&inner.catalog).remove(&folder),
+            Ok(()) => _ = inner.catalog.lock().remove(&folder),
             Err(refusal) => {
                 tracing::error!(folder = %folder.display(), err = %refusal, "the VM's folder is missing, but the VM \
                 still runs");
@@ -278,23 +278,15 @@ impl Inner {
             // What was wished of it is remembered until it is seen again.
             return Ok(());
         }
-        if locked(&self.catalog).contains_key(&folder) {
+        if self.catalog.lock().contains_key(&folder) {
             tracing::warn!(vm = %id, folder = %folder.display(), "a VM runs whose folder has another one now");
             return Ok(());
         }
         tracing::warn!(vm = %id, err = %fault, "a VM runs that is not described");
         let found = Found { file: VmFile::unknown(), fault: Some(fault), place: None };
         let vm = Vm::found(self, id, &folder, found);
-        locked(&self.catalog).insert(folder, vm);
+        self.catalog.lock().insert(folder, vm);
         Ok(())
-    }
-}
-
-fn try_core(vm: &Vm) -> Option<std::sync::MutexGuard<'_, Core>> {
-    match vm.core.try_lock() {
-        Ok(core) => Some(core),
-        Err(TryLockError::Poisoned(core)) => Some(core.into_inner()),
-        Err(TryLockError::WouldBlock) => None,
     }
 }
 

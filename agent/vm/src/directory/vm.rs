@@ -4,13 +4,14 @@
 //! that a hung disk under one VM holds up that VM alone.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Code, Refusal};
+use parking_lot::Mutex;
 
 use super::folders::Found;
 use super::foreign::{self, FileId, Holders};
@@ -21,7 +22,7 @@ use super::ledger::DesiredState;
 use super::process::Processes;
 use super::vm_core::{Core, Travelling, not_measured};
 use super::vm_file::VmFile;
-use super::{Inner, instant, locked};
+use super::{Inner, instant};
 use crate::service::{KnownImage, VmReport, VmRole};
 
 /// How long a VM's images may keep a look at them waiting before that is a fault.
@@ -106,31 +107,20 @@ impl Vm {
 
     /// The report that callers get.
     pub(super) fn shown(&self) -> Arc<VmReport> {
-        Arc::clone(&locked(&self.shown))
+        Arc::clone(&self.shown.lock())
     }
 
     /// The files of its images, as far as they are known.
     pub(super) fn files(&self) -> Vec<FileId> {
-        let core = match self.core.try_lock() {
-            Ok(core) => core,
-            Err(TryLockError::Poisoned(core)) => core.into_inner(),
-            Err(TryLockError::WouldBlock) => return Vec::new(),
-        };
+        let Some(core) = self.core.try_lock() else { return Vec::new() };
         core.prints.iter().flatten().map(|print| print.file).collect()
     }
 
     /// Checks the VM, starts it if it should run, and updates its report.
     pub(super) fn check(&self, inner: &Inner, view: &MachineView) {
         let now = inner.options.clock.now();
-        let mut core = match self.core.try_lock() {
-            Ok(core) => core,
-            Err(TryLockError::Poisoned(core)) => core.into_inner(),
-            Err(TryLockError::WouldBlock) => {
-                self.report_wait(now);
-                return;
-            }
-        };
-        *locked(&self.checked_at) = Some(now);
+        let Some(mut core) = self.core.try_lock() else { return self.report_wait(now) };
+        *self.checked_at.lock() = Some(now);
         core.detect_end(inner, &view.processes);
         core.end_replica(inner);
         let image_fault = if core.unseen { None } else { core.check_images(inner) };
@@ -163,7 +153,7 @@ impl Vm {
             core.bound_logs();
         }
         self.show(core.report(fault, writer.is_some()));
-        *locked(&self.checked_at) = None;
+        *self.checked_at.lock() = None;
     }
 
     /// Reads the table of processes, and shows at once where the VM has ended.
@@ -191,7 +181,7 @@ impl Vm {
 
     /// Starts the VM's command.
     pub(super) fn start(&self, inner: &Inner) -> Result<(), Refusal> {
-        let mut core = locked(&self.core);
+        let mut core = self.core.lock();
         let processes = self.refresh(inner, &mut core)?;
         let refused = |code, why: &str, remedy: &str| {
             Refusal::new(Class::Refused, code, format!("VM {} {why}", core.id)).field("vm").remedy(remedy)
@@ -238,7 +228,7 @@ impl Vm {
     /// asked to shut down.
     pub(super) fn stop(&self, inner: &Inner, was_asked: bool) -> Result<(), Refusal> {
         inner.home.check()?;
-        let mut core = locked(&self.core);
+        let mut core = self.core.lock();
         let ran = was_asked || core.group.is_some();
         self.end_processes(inner, &mut core)?;
         if core.file.role != VmRole::Replica {
@@ -257,7 +247,7 @@ impl Vm {
     /// Ends the processes of a VM whose folder is gone, and forgets it.
     pub(super) fn retire(&self, inner: &Inner) -> Result<(), Refusal> {
         inner.home.check()?;
-        let mut core = locked(&self.core);
+        let mut core = self.core.lock();
         self.end_processes(inner, &mut core)?;
         if core.twin.is_none() {
             inner.ledger.set(core.id, None)?;
@@ -311,14 +301,14 @@ impl Vm {
     }
 
     pub(super) fn show(&self, report: VmReport) {
-        *locked(&self.shown) = Arc::new(report);
+        *self.shown.lock() = Arc::new(report);
     }
 
     /// Reports no image that was read as another than it is known to be, until it is looked at again.
     pub(super) fn doubt(&self, images: &[KnownImage]) {
         // A look under way ends first: what it shows may be by the old knowledge.
-        let _core = locked(&self.core);
-        let mut shown = locked(&self.shown);
+        let _core = self.core.lock();
+        let mut shown = self.shown.lock();
         let is_other = |known: &KnownImage| {
             shown.images.iter().any(|image| image.target == known.target && image.format != known.format)
         };
@@ -330,9 +320,9 @@ impl Vm {
 
     /// Reports that a check of this VM has been waiting for its images.
     fn report_wait(&self, now: Time) {
-        let waiting = locked(&self.checked_at).map(|since| now.since(since)).filter(|age| *age > CHECK_SLOW);
+        let waiting = self.checked_at.lock().map(|since| now.since(since)).filter(|age| *age > CHECK_SLOW);
         if let Some(age) = waiting {
-            let mut shown = locked(&self.shown);
+            let mut shown = self.shown.lock();
             let message = format!("VM {}: its images have not answered for {} s", shown.vm.name, age.as_secs());
             let fault = Refusal::new(Class::Failed, "image_unusable", message)
                 .field("disk.path")

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, Launch, VmSpec};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
 
@@ -23,7 +24,6 @@ use super::image::{self, DiskImage};
 use super::replicas::{hook, launching};
 use super::virsh::ASK;
 use crate::service::{Image, VmReport, VmRole, VmState};
-use crate::vm_path::locked;
 
 /// How often the list is asked for.
 pub(super) const POLL_EVERY: Duration = Duration::from_secs(5);
@@ -65,12 +65,12 @@ pub(super) struct Catalog {
 impl Catalog {
     /// The VM as it was last seen.
     pub(super) fn get(&self, vm: VmId) -> Result<Arc<Entry>, Refusal> {
-        locked(&self.vms).get(&vm).cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
+        self.vms.lock().get(&vm).cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
     /// Every VM.
     pub(super) fn all(&self) -> Vec<Arc<Entry>> {
-        locked(&self.vms).values().cloned().collect()
+        self.vms.lock().values().cloned().collect()
     }
 
     /// Done when it is time to ask libvirt again.
@@ -100,8 +100,8 @@ impl Catalog {
             listed.filter(|vm| *vm != hook::PROOF).collect()
         };
         let (all, running) = (ids(lists.first()), ids(lists.get(1)));
-        let invalid = std::mem::take(&mut *locked(&self.invalid));
-        let before = locked(&self.vms).clone();
+        let invalid = std::mem::take(&mut *self.invalid.lock());
+        let before = self.vms.lock().clone();
         let is_due = self.polls.borrow().is_multiple_of(REREAD_EVERY);
         let changed = |vm: &VmId| {
             is_due
@@ -120,8 +120,8 @@ impl Catalog {
         });
         let looked = join_all(looks).await;
         let vms = looked.into_iter().map(|known| known.map(|known| (known.domain.id, Arc::new(known))));
-        locked(&self.watched).iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
-        *locked(&self.vms) = vms.collect::<Result<_, Refusal>>()?;
+        self.watched.lock().iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
+        *self.vms.lock() = vms.collect::<Result<_, Refusal>>()?;
         self.polls.send_modify(|polls| *polls += 1);
         self.changes.send_if_modified(|()| !changed.is_empty());
         Ok(())
@@ -133,7 +133,7 @@ impl Catalog {
         let about = |known: &&Arc<Entry>| {
             rest.strip_prefix(known.domain.name.as_str()).is_some_and(|rest| rest.starts_with("': "))
         };
-        let known = locked(&self.vms).values().find(about).cloned();
+        let known = self.vms.lock().values().find(about).cloned();
         let says = |words: &[&str]| words.iter().any(|word| rest.contains(word));
         // Who sees a VM off twice must learn that it ran between.
         let ran = kind == "lifecycle" && says(&["': Started"]);
@@ -152,7 +152,7 @@ impl Catalog {
             "block-job" => says(&["': Block Pull"]),
             _ => false,
         };
-        if let (true, Some(known), Some(watched)) = (breaks_watch, &known, locked(&self.watched).as_mut()) {
+        if let (true, Some(known), Some(watched)) = (breaks_watch, &known, self.watched.lock().as_mut()) {
             watched.remove(&known.domain.id);
         }
         if is_change {
@@ -178,12 +178,12 @@ impl Catalog {
                 // Events were missed: the next poll asks for everything again.
                 self.all().iter().for_each(|known| self.mark(known.domain.id, true));
                 self.wake.notify_one();
-                *locked(&self.watched) = Some(BTreeMap::new());
+                *self.watched.lock() = Some(BTreeMap::new());
                 let mut lines = BufReader::new(output).lines();
                 while let Ok(Some(line)) = lines.next_line().await {
                     self.event(&line).into_iter().for_each(&stopped);
                 }
-                *locked(&self.watched) = None;
+                *self.watched.lock() = None;
                 _ = child.kill().await;
                 host.guard.disarm(&armed);
             }
@@ -193,7 +193,7 @@ impl Catalog {
 
     /// The number of the instant since which `vm` is watched; from now on it is, since the instant `now` at the latest.
     pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
-        locked(&self.watched).as_mut().map(|watched| *watched.entry(vm).or_insert(now))
+        self.watched.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
     }
 
     /// Waits until `vm` is off.
@@ -207,7 +207,7 @@ impl Catalog {
     }
 
     fn mark(&self, vm: VmId, ran: bool) {
-        *locked(&self.invalid).entry(vm).or_default() |= ran;
+        *self.invalid.lock().entry(vm).or_default() |= ran;
     }
 }
 

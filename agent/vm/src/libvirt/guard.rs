@@ -13,11 +13,11 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use roxmltree::Document;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,7 +25,6 @@ use tokio::time::sleep;
 
 use super::checkpoints::withdraw;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
-use crate::vm_path::locked;
 
 /// How the names of this service's sockets begin.
 pub(super) const SOCKET: &str = "lf-";
@@ -105,7 +104,7 @@ impl Guard {
 
     /// Has `open` ended when this process ends. Refused where that cannot be had: then it must not be begun.
     pub(super) fn arm(&self, open: &Armed) -> Result<(), Refusal> {
-        let State { process, all } = &mut *locked(&self.state);
+        let State { process, all } = &mut *self.state.lock();
         let line = format!("open {open}\n");
         all.insert(open.clone());
         if process.as_mut().is_some_and(|(_, pipe)| pipe.write_all(line.as_bytes()).is_ok()) {
@@ -132,13 +131,13 @@ impl Guard {
     /// The `virsh` that begins what is armed. It keeps the pipe open: if it outlives this process, the guard waits for it
     /// and does not come too early.
     pub(super) fn awaited(&self, virsh: &Virsh) -> Virsh {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
     }
 
     /// `open` has ended.
     pub(super) fn disarm(&self, open: &Armed) {
-        let State { process, all } = &mut *locked(&self.state);
+        let State { process, all } = &mut *self.state.lock();
         all.remove(open);
         if let Some((_, pipe)) = process {
             // If the guard is gone, the next one does not get this entry.

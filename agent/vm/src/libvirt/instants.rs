@@ -1,12 +1,13 @@
 //! The instants that are open: one a VM, each ended by the agent, or automatically when its time or the room is up.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant as Moment, sleep};
 
@@ -21,7 +22,6 @@ use super::virsh::{ASK, CHANGE, Failure};
 use crate::directory::HOLD_MAX;
 use crate::instant::{Asked, Instant, Mark, Note};
 use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
-use crate::vm_path::locked;
 
 /// The most instants at a time: one a VM, and one backup window has fewer.
 const INSTANTS_MAX: usize = 256;
@@ -90,7 +90,7 @@ impl Instants {
         let (held, instant, least) = match taken {
             Ok(taken) => taken,
             Err(refusal) => {
-                locked(&self.open).remove(&id);
+                self.open.lock().remove(&id);
                 return Err(refusal);
             }
         };
@@ -98,7 +98,7 @@ impl Instants {
         let late = self.clone();
         let timer = tokio::spawn(async move { late.watch(id, until, least).await }).abort_handle();
         let given_up = {
-            let mut open = locked(&self.open);
+            let mut open = self.open.lock();
             match open.get_mut(&id) {
                 Some(entry) => {
                     (entry.held, entry.timer) = (Some(held), Some(timer));
@@ -115,7 +115,7 @@ impl Instants {
 
     /// Enters an instant, so that a VM has one at a time.
     fn enter(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
-        let mut open = locked(&self.open);
+        let mut open = self.open.lock();
         if open.values().any(|entry| entry.vm == vm) {
             return Err(Refusal::new(Class::Failed, "vm_frozen", format!("VM {vm} is being read already"))
                 .field("vm")
@@ -225,7 +225,7 @@ impl Instants {
         self.enter(id, vm)?;
         let forgotten = tokio::spawn(async move {
             let forgotten = super::checkpoints::forget_marks(&this.host, vm).await;
-            locked(&this.open).remove(&id);
+            this.open.lock().remove(&id);
             this.catalog.invalidate(vm);
             forgotten
         });
@@ -243,7 +243,7 @@ impl Instants {
             }
             sleep(CHECK_EVERY.min(until.saturating_duration_since(Moment::now()))).await;
         };
-        let Some(entry) = locked(&self.open).remove(&id) else { return };
+        let Some(entry) = self.open.lock().remove(&id) else { return };
         if full {
             tracing::warn!(vm = %entry.vm, "an instant ends early, because the room for what the guest overwrites is used");
         } else {
@@ -256,7 +256,7 @@ impl Instants {
 
     /// Ends an instant, and keeps it under a mark where one is given. One that is not known any more has not held.
     pub(super) async fn thaw(self: &Arc<Self>, id: FreezeId, marks: Option<(Mark, Option<Mark>)>) -> Thawed {
-        let entry = locked(&self.open).remove(&id);
+        let entry = self.open.lock().remove(&id);
         let (this, mut held) = (self.clone(), false);
         if let Some(Entry { held: Some(ended), timer, .. }) = entry {
             timer.iter().for_each(AbortHandle::abort);
@@ -267,7 +267,7 @@ impl Instants {
 
     /// Ends every instant.
     pub(super) async fn thaw_all(self: &Arc<Self>) {
-        let ids: Vec<FreezeId> = locked(&self.open).keys().copied().collect();
+        let ids: Vec<FreezeId> = self.open.lock().keys().copied().collect();
         futures_util::future::join_all(ids.into_iter().map(|id| self.thaw(id, None))).await;
     }
 
@@ -283,12 +283,12 @@ impl Instants {
 
     /// Whether no instant is open.
     pub(super) fn is_empty(&self) -> bool {
-        locked(&self.open).is_empty()
+        self.open.lock().is_empty()
     }
 
     /// The VM was stopped because it could not write. Where that was for want of room for its instant, it goes on.
     pub(super) async fn unblock(self: &Arc<Self>, vm: VmId) {
-        let id = locked(&self.open).iter().find(|(_, entry)| entry.vm == vm).map(|(id, _)| *id);
+        let id = self.open.lock().iter().find(|(_, entry)| entry.vm == vm).map(|(id, _)| *id);
         let Some(id) = id else { return };
         self.thaw(id, None).await;
         let name = vm.to_string();
@@ -311,7 +311,7 @@ impl Instants {
             }
         };
         tracing::error!(%vm, "{message}");
-        let mut incidents = locked(&self.incidents);
+        let mut incidents = self.incidents.lock();
         if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
             incidents.insert(vm, (Moment::now(), Note { vm, code: code.to_owned(), message, remedy }));
         }
@@ -319,7 +319,7 @@ impl Instants {
 
     /// What has happened to VMs while they were read.
     pub(super) fn incidents(&self) -> Vec<Note> {
-        let mut incidents = locked(&self.incidents);
+        let mut incidents = self.incidents.lock();
         incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
         incidents.values().map(|(_, note)| note.clone()).collect()
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -15,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::FileStamp;
 use landfall_replica::image::qemu::{QEMU_NBD, file_name, missing};
 use landfall_replica::image::skip::QUIET_NANOS;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -30,7 +30,6 @@ use super::virsh::ASK;
 use crate::aside::{BrokeOff, aside};
 use crate::instant::{Mark, View};
 use crate::service::Image;
-use crate::vm_path::locked;
 
 /// How long it may take until it answers.
 const START: Duration = Duration::from_secs(10);
@@ -72,11 +71,11 @@ impl Untouched {
 
     /// Whether nothing was written between `mark` and the instant `off`.
     pub(super) fn since(&self, off: &Off, mark: Mark) -> bool {
-        locked(&self.0).get(&off.vm).is_some_and(|known| *known == (mark, off.run, off.stamps.clone()))
+        self.0.lock().get(&off.vm).is_some_and(|known| *known == (mark, off.run, off.stamps.clone()))
     }
 
     fn record(&self, off: &Off, mark: Mark) {
-        let mut all = locked(&self.0);
+        let mut all = self.0.lock();
         if all.len() >= Self::MAX {
             all.pop_first();
         }

@@ -31,7 +31,6 @@ mod test_node;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -77,7 +76,7 @@ pub struct Replicas {
     proven: Mutex<bool>,
     usual: OnceCell<Host>,
     /// The replicas that could run here.
-    rehearsed: std::sync::Mutex<BTreeMap<VmId, Rehearsed>>,
+    rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
     /// How long a failed-over VM may take to shut down.
     patience: Duration,
 }
@@ -100,7 +99,7 @@ impl Replicas {
             root,
             proven: Mutex::new(false),
             usual: OnceCell::new(),
-            rehearsed: std::sync::Mutex::default(),
+            rehearsed: parking_lot::Mutex::default(),
             patience: SHUTDOWN,
         }
     }
@@ -324,8 +323,8 @@ impl Replicas {
         self.set_notes(vm, Vec::new()).await
     }
 
-    fn rehearsed(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, Rehearsed>> {
-        self.rehearsed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rehearsed(&self) -> parking_lot::MutexGuard<'_, BTreeMap<VmId, Rehearsed>> {
+        self.rehearsed.lock()
     }
 
     fn origin(&self, vm: VmId) -> Origin {

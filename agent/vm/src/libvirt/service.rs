@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,6 +11,7 @@ use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +34,7 @@ use crate::service::{
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
-use crate::vm_path::{durable, locked, settings, unreadable};
+use crate::vm_path::{durable, settings, unreadable};
 
 /// Where libvirt keeps the folder of each running VM.
 const DOMAINS: &str = "/var/lib/libvirt/qemu";
@@ -193,7 +194,7 @@ impl Inner {
 
     /// Takes over why this host cannot do what is needed; said once, not each time.
     fn blame(&self, refusal: Option<Refusal>) {
-        let mut fault = locked(&self.fault);
+        let mut fault = self.fault.lock();
         match &refusal {
             Some(refusal) if fault.as_ref() != Some(refusal) => tracing::error!(err = %refusal, "VMs cannot be read"),
             None if fault.is_some() => tracing::info!("VMs can be read again"),
@@ -231,14 +232,14 @@ async fn check_forever(inner: Arc<Inner>) {
     loop {
         // The first time, libvirt asks every QEMU what it can do, which may take a minute.
         inner.check().await;
-        let is_good = locked(&inner.fault).is_none();
+        let is_good = inner.fault.lock().is_none();
         let unlocked = if is_good { inner.replicas.prove_lock().await.err() } else { None };
         if unlocked.is_some() && std::mem::take(&mut may_reload) {
             health::reload_daemon();
             sleep(POLL_EVERY).await;
             continue;
         }
-        *locked(&inner.unlocked) = unlocked.map(|Refusal { code, message, remedy, .. }| Note {
+        *inner.unlocked.lock() = unlocked.map(|Refusal { code, message, remedy, .. }| Note {
             vm: Note::HOST,
             code,
             message,
@@ -269,14 +270,14 @@ async fn events(inner: Arc<Inner>) {
 impl VmService for Libvirt {
     async fn probe(&self) -> Result<(), Refusal> {
         self.inner.home.check()?;
-        locked(&self.inner.fault).clone().map_or(Ok(()), Err)
+        self.inner.fault.lock().clone().map_or(Ok(()), Err)
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
         if *self.inner.catalog.polls().borrow() == 0 {
             // An empty list would say that the VMs are gone.
             let unknown = || Refusal::new(Class::Unreachable, "libvirt_silent", "libvirt has not listed its VMs yet");
-            return Err(locked(&self.inner.fault).clone().unwrap_or_else(unknown));
+            return Err(self.inner.fault.lock().clone().unwrap_or_else(unknown));
         }
         self.inner.catalog.all().iter().map(|known| known.report()).collect()
     }
@@ -343,7 +344,7 @@ impl VmService for Libvirt {
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
-        let own = own.chain(guest::notes(&self.inner.host)).chain(locked(&self.inner.unlocked).clone());
+        let own = own.chain(guest::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
         Ok(own.chain(obstacles).chain(self.inner.replicas.notes().await?).collect())
     }
 

@@ -1,12 +1,12 @@
 //! Shuts a VM down from whatever state it is in, and names beforehand the states in which a planned failover would
 //! lose something.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
@@ -17,7 +17,6 @@ use super::retired::REPLICAS;
 use super::virsh::{ASK, CHANGE};
 use crate::instant::Note;
 use crate::service::{ASK_AGAIN, VmRole};
-use crate::vm_path::locked;
 
 /// How long a guest may take to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(120);
@@ -84,7 +83,7 @@ impl Obstacles {
             let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
             let own: Vec<VmId> = own.map(|known| known.domain.id).collect();
             if let Ok(found) = obstacles(host, &own).await {
-                *locked(&self.0) = found;
+                *self.0.lock() = found;
             }
             if changes.changed().await.is_err() {
                 return;
@@ -93,7 +92,7 @@ impl Obstacles {
     }
 
     pub(super) fn last(&self) -> Vec<Note> {
-        locked(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -7,13 +7,13 @@ use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::seam::{Clock, Time};
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::locked;
 use crate::config::StorageConfig;
 use crate::service::StorageReport;
 
@@ -47,7 +47,7 @@ impl Location {
 
     /// What is known now.
     pub(crate) fn report(&self, clock: &dyn Clock) -> StorageReport {
-        let found = locked(&self.found);
+        let found = self.found.lock();
         let hung = found.since.map(|since| clock.now().since(since)).filter(|age| *age > PROBE_SLOW);
         let path = self.config.path.display();
         let fault = match hung {
@@ -66,7 +66,7 @@ impl Location {
     /// Probes, unless the last probe is still under way.
     pub(crate) async fn probe(self: Arc<Self>, clock: Arc<dyn Clock>) {
         {
-            let mut found = locked(&self.found);
+            let mut found = self.found.lock();
             if found.since.is_some() {
                 return;
             }
@@ -75,7 +75,7 @@ impl Location {
         let location = self.clone();
         let probed = spawn_blocking(move || {
             let result = probe(&location.config.path);
-            let mut found = locked(&location.found);
+            let mut found = location.found.lock();
             found.since = None;
             found.probed = true;
             (found.free_bytes, found.fault) = match result {

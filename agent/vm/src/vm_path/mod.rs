@@ -8,18 +8,12 @@ pub(crate) mod owner;
 pub(crate) mod settings;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use landfall_proto::{Class, Refusal};
 
 /// Where the VM service of the VM path `path` listens.
 pub fn service_socket(path: &Path) -> PathBuf {
     path.join(owner::PRIVATE).join("vm-service.sock")
-}
-
-/// The lock's content, also after a panic of another holder: every change under these locks is complete or repeatable.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn unreadable(what: &str, error: &std::io::Error) -> Refusal {

@@ -1,14 +1,14 @@
 //! Numbers that are never given twice at one VM path, also after a restart or a power cut.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::owner::PRIVATE;
-use super::{durable, locked, unusable};
+use super::{durable, unusable};
 
 /// The largest file that is read.
 const FILE_MAX: u64 = 4096;
@@ -42,7 +42,7 @@ impl Numbers {
 
     /// A number that was never given here.
     pub(crate) fn next(&self) -> Result<u64, Refusal> {
-        let (next, reserved) = &mut *locked(&self.next);
+        let (next, reserved) = &mut *self.next.lock();
         if next == reserved {
             let content = Content { next: *reserved + RESERVE };
             let bytes = serde_json::to_vec(&content).map_err(|error| unusable(&self.file, &error))?;

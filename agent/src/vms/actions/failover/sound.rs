@@ -25,7 +25,7 @@ pub(super) async fn plan(
     request: &FailoverRequest,
     prepared: &mut Prepared,
 ) {
-    let reports: Vec<_> = copies(control, state, replica).await;
+    let reports: Vec<_> = copies(control, replica).await;
     let whole = whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
     let holder = name(state, replica.holder);
     if let Some(other) = whole.first() {
@@ -93,7 +93,7 @@ pub(super) async fn prove(
             .field("point")
             .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
     }
-    let reports = copies(control, &state, replica).await;
+    let reports = copies(control, replica).await;
     for member in whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
         if !request.skip_verify
             && let Err(refusal) = read(member).await

@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::super::durable;
 use super::super::vm_file::DiskFile;
-use super::super::{durable, locked};
 use super::unusable;
 use crate::service::{ImageFormat, KnownImage};
 
@@ -101,7 +101,7 @@ impl Disks {
 
     /// Takes over what the images of `vm` are committed to be.
     pub(in crate::directory) fn recorded(&self, vm: VmId, images: Vec<KnownImage>) {
-        let mut recorded = locked(&self.recorded);
+        let mut recorded = self.recorded.lock();
         match images.is_empty() {
             true => _ = recorded.remove(&vm),
             false => _ = recorded.insert(vm, images),
@@ -109,13 +109,13 @@ impl Disks {
     }
 
     fn record(&self, vm: VmId, target: &DiskTarget) -> Option<KnownImage> {
-        locked(&self.recorded).get(&vm)?.iter().find(|image| image.target == *target).cloned()
+        self.recorded.lock().get(&vm)?.iter().find(|image| image.target == *target).cloned()
     }
 
     /// Whether it is known from before what the image of a disk of `vm` is.
     pub(in crate::directory) fn is_known(&self, vm: VmId, target: &DiskTarget) -> bool {
         self.record(vm, target).is_some()
-            || locked(&self.known).0.get(&vm).is_some_and(|disks| disks.contains_key(target))
+            || self.known.lock().0.get(&vm).is_some_and(|disks| disks.contains_key(target))
     }
 
     /// The format of a disk of `vm`, whose image begins like one of the format `seems`. Refused where it was another and
@@ -130,7 +130,7 @@ impl Disks {
         let name = blake3::hash(disk.written.as_bytes());
         let name = u64::from_le_bytes(name.as_bytes()[..8].try_into().unwrap_or_default());
         let stand = Stand { name, inode: metadata.ino(), length: metadata.len() };
-        let (kept, seen) = &mut *locked(&self.known);
+        let (kept, seen) = &mut *self.known.lock();
         let known = kept.get(&vm).and_then(|disks| disks.get(&disk.target)).copied();
         let recorded = self.record(vm, &disk.target);
         let found = match &recorded {
@@ -156,7 +156,7 @@ impl Disks {
 
     /// The guest of `vm` may write its images from now on: they stay what they are.
     pub(in crate::directory) fn used(&self, vm: VmId) -> Result<(), Refusal> {
-        let (kept, seen) = &mut *locked(&self.known);
+        let (kept, seen) = &mut *self.known.lock();
         let Some(now) = seen.get_mut(&vm) else { return Ok(()) };
         now.values_mut().for_each(|known| known.used = true);
         let is_new = |(target, known)| kept.get(&vm).and_then(|disks| disks.get(target)) != Some(known);

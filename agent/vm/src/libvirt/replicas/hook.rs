@@ -9,11 +9,11 @@ use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{fault, folder_of, remove, rename, sync, sync_folder, temporary};
+use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
@@ -167,7 +167,7 @@ static WRITING: Mutex<()> = Mutex::new(());
 
 /// Writes a file whole or not at all, durably. It has its mode only once it is complete: nobody runs half a program.
 pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
-    let _alone = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = WRITING.lock();
     let fresh = temporary(path);
     remove(&fresh)?;
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh);
