@@ -87,11 +87,7 @@ impl State {
     /// Whether the committed state of this cluster gives it the right to run `vm`. An unplanned failover runs its branch
     /// without having the right.
     pub fn may_run(&self, vm: VmId) -> bool {
-        let primary = self.primaries.contains(&vm)
-            && self.departures.get(&vm).is_none_or(|departure| departure.state.released().is_none())
-            && self.rivals.get(&vm).is_none_or(|rival| !rival.yielded);
-        let promoted = self.promotions.get(&vm).is_some_and(|promotion| promotion.order.is_some());
-        (primary || promoted) && !self.is_right_unknown(vm)
+        self.vm(vm).may_run()
     }
 
     /// What became of the hand-over `id` of `from`, which it committed at `order`.
@@ -292,7 +288,7 @@ impl State {
                 .field("vm")
                 .remedy("enable its replication first: `landfall vm enable VM --to CAP`")
         })?;
-        if primary.stopped.is_some() || primary.sender.is_none() || !primary.rivals.is_empty() {
+        if !self.vm(vm).is_sent() {
             let message = format!("{} is not being replicated now", primary.vm.name);
             return Err(Refusal::new(Class::Refused, "not_replicating", message)
                 .field("vm")

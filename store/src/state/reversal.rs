@@ -16,7 +16,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Code, Refusal};
 
 use super::replica::first_assignment;
-use super::{Entry, State};
+use super::{Entry, Phase, State};
 use crate::limits;
 
 /// What makes the other cluster's VM give way to the one that `from` runs; read at either.
@@ -160,7 +160,7 @@ impl State {
 
     /// Whether `vm` came here by a failover and is replicated neither way any more.
     pub fn is_detached(&self, vm: VmId) -> bool {
-        self.lineages.contains(&vm) && !self.replicas.contains(&vm) && !self.primaries.contains(&vm)
+        self.vm(vm).phase() == Phase::Detached
     }
 
     /// Why this cluster cannot keep the replica of `vm`, which `from` runs under the promotion `id`: all reasons.

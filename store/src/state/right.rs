@@ -57,7 +57,7 @@ fn uses_the_right(step: &FailoverStep) -> bool {
 impl State {
     /// Whether this cluster does not know if it has the right to run `vm`, so that no node may start it here.
     pub fn is_right_unknown(&self, vm: VmId) -> bool {
-        self.unknown_rights.get(&vm).is_some_and(|mark| mark.decided != Some(Side::Here))
+        self.vm(vm).is_right_unknown()
     }
 
     /// Refuses what depends on the right to run where that is not known.
