@@ -134,3 +134,17 @@ fn modules_say_what_they_are_and_bear_the_name_of_a_thing() {
     assert_eq!(rules::modules(&planted("agent/src/a.rs", "fn f() {}")).len(), 1);
     assert!(rules::modules(&planted("agent/src/a.rs", "//! A.\nfn f() {}")).is_empty());
 }
+
+#[test]
+fn only_the_store_reads_the_tables_of_a_failover() {
+    hold(&rules::failover_tables(&Tree::here()));
+    assert_eq!(rules::failover_tables(&planted("agent/src/a.rs", "state.promotions.get(&vm)")).len(), 1);
+    assert!(rules::failover_tables(&planted("agent/src/a.rs", "primary.rivals.is_empty()")).is_empty());
+}
+
+#[test]
+fn no_code_decides_by_the_text_of_a_message() {
+    hold(&rules::decisions_by_text(&Tree::here()));
+    assert_eq!(rules::decisions_by_text(&planted("agent/src/a.rs", "note.message.starts_with(DISK)")).len(), 1);
+    assert_eq!(rules::decisions_by_text(&planted("agent/api/page/a.js", "one.remedy?.includes('x')")).len(), 1);
+}

@@ -258,3 +258,36 @@ fn is_test(path: &str) -> bool {
         || path.ends_with("_test.rs")
         || path.contains("/test_")
 }
+
+/// The tables of the committed state that hold a VM's failover.
+const FAILOVER_TABLES: [&str; 6] = ["promotions", "departures", "rivals", "returns", "tests", "unknown_rights"];
+
+pub fn failover_tables(tree: &Tree) -> Vec<Trespass> {
+    let mut breaches = Vec::new();
+    for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path)) {
+        for (number, line) in code_lines(without_tests(text)) {
+            // A primary has a field `rivals` of its own.
+            let line = line.replace("primary.rivals", "");
+            let reads = |table: &&&str| line.split('.').skip(1).any(|rest| rest == **table);
+            let found = FAILOVER_TABLES.iter().find(reads);
+            breaches.extend(found.map(|table| Trespass::new(path, number, format!("reads {table}: use State::vm"))));
+        }
+    }
+    breaches
+}
+
+pub fn decisions_by_text(tree: &Tree) -> Vec<Trespass> {
+    let searches = ["contains(\"", "contains(&format", "starts_with(", "ends_with(", "includes(", "startsWith("];
+    let is_product = |path: &str| (path.ends_with(".rs") || path.ends_with(".js")) && !is_test(path);
+    let mut breaches = Vec::new();
+    for (path, text) in tree.files().filter(|(path, _)| path.starts_with("agent/") && is_product(path)) {
+        for (number, line) in code_lines(without_tests(text)) {
+            let line = line.replace("?.", ".");
+            let reads = |field: &str| searches.iter().any(|search| line.contains(&format!("{field}.{search}")));
+            let found = ["message", "remedy", "sentence"].into_iter().find(|field| reads(field));
+            breaches
+                .extend(found.map(|field| Trespass::new(path, number, format!("decides by the text of a {field}"))));
+        }
+    }
+    breaches
+}

@@ -3,20 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use landfall_proto::id::{DiskTarget, MemberId, VmId};
+use landfall_proto::id::{DiskTarget, MemberId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
 use landfall_proto::model::{
-    Departure, DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, PromotionState,
-    Replica, Rival, Side, UnknownRight, VmSpec,
+    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, Replica, VmSpec,
 };
-use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_store::State;
+use landfall_store::state::VmRecord;
 
-use crate::decide::health::{HOLDER_SILENT, Verdict};
-use crate::decide::reason::{CHECK_LOG, NOT_RUNNING, REPLICA_FAULT, Reasons};
-use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
+use crate::decide::reason::CHECK_LOG;
+use landfall_api::shapes::words::Step;
 
 /// What the primary's cluster asks the replica's, by what it has committed.
 pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
@@ -51,13 +48,8 @@ pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&P
 
 /// What the `notes` of a VM's service have against shutting it down for a planned failover.
 pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
-    let is_obstacle = move |note: &Note| match note.code.as_str() {
-        "vm_transient" | "vm_saved" | "vm_cannot_write" => true,
-        // A disk that is not replicated is not missed.
-        "disk_not_defined" => {
-            vm.disks.iter().any(|disk| note.message.starts_with(&format!("disk {} ", quoted(disk.target.as_str()))))
-        }
-        _ => false,
+    let is_obstacle = |note: &Note| {
+        matches!(note.code.as_str(), "vm_transient" | "vm_saved" | "vm_cannot_write" | "disk_not_defined")
     };
     notes.into_iter().filter(is_obstacle).map(move |Note { code, message, remedy, .. }| {
         Refusal::new(Class::Refused, &code, format!("{}: {message}", vm.name)).field("vm").remedy(remedy)
@@ -73,129 +65,28 @@ pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     }
 }
 
-/// The verdict over a primary, where a planned failover stands.
-pub fn at_primary(vm: VmId, departure: Option<&Departure>, verdict: Verdict) -> Verdict {
-    let Some(departure) = departure else { return verdict };
-    let reason = match departure.state {
-        DepartureState::Preparing => "a planned failover is under way: its last changes are being sent",
-        DepartureState::Released(_) | DepartureState::Recalling(_) => {
-            "the right to run it is released to the other cluster"
-        }
-        DepartureState::Departed(_) => {
-            "it is failed over to the other cluster, and its replication is not reversed yet"
-        }
-    };
-    failed_over(vm, ReplicationState::PreparedForFailover, reason, false)
-}
-
-/// The verdict over a primary that has gone to another cluster, where something keeps it from running there.
-pub fn at_standstill(vm: VmId, fault: Option<Refusal>, mut verdict: Verdict) -> Verdict {
-    let Some(fault) = fault else { return verdict };
-    let mut reasons = Reasons::of(vm);
-    reasons.critical("not_running", fault.message, format!("landfall failover status {vm}"));
-    let worst = reasons.verdict(verdict.state);
-    verdict.details.splice(0..0, worst.details);
-    Verdict { health: worst.health, ..verdict }
-}
-
-/// The verdict over a replica, where it is failed over (Hyper-V: a Warning until replication is reversed). What its node
-/// says is wrong with it stays Critical: the VM may run nowhere. `silent`: the node that receives it does not answer.
-pub fn at_replica(vm: VmId, promotion: Option<&Promotion>, silent: bool, verdict: Verdict) -> Verdict {
-    let Some(promotion) = promotion else { return verdict };
-    let state = match promotion.state {
-        PromotionState::Completed | PromotionState::Reversing => ReplicationState::FailedOver,
-        PromotionState::Running | PromotionState::Withdrawing | PromotionState::Abandoning => {
-            ReplicationState::FailedOverWaitingCompletion
-        }
-    };
-    let reason = "it is failed over to this cluster, and its replication is not reversed yet";
-    let mut failed_over = failed_over(vm, state, reason, silent);
-    let faults = verdict.details.into_iter().filter(|detail| detail.code == REPLICA_FAULT);
-    let command = format!("landfall failover status {vm}");
-    failed_over.details.splice(0..0, faults.map(|fault| HealthDetail { command: command.clone(), ..fault }));
-    failed_over.health = failed_over.details.first().map_or(failed_over.health, |worst| worst.severity);
-    failed_over
-}
-
 /// Why a VM that is failed over does not run, where somebody has to know: it could not be started, or has stopped. One
 /// without a command is started by somebody else, and one that is being made ready has nothing wrong with it yet.
 pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
     let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
-    if !expected || run.step == "running" {
+    if !expected || Step::of(&run.step) == Some(Step::Running) {
         return None;
     }
     let why = match &run.fault {
         Some(fault) => fault.clone(),
-        None if run.step == "stopped" => Refusal::new(Class::Failed, "vm_stopped", "it has stopped").remedy(CHECK_LOG),
+        None if Step::of(&run.step) == Some(Step::Stopped) => {
+            Refusal::new(Class::Failed, "vm_stopped", "it has stopped").remedy(CHECK_LOG)
+        }
         None => return None,
     };
-    Some(Refusal { message: format!("{NOT_RUNNING}: {}", why.message), ..why })
-}
-
-/// How an operator decides which cluster runs a VM. It stands in the sentence: a suggested command can be pasted as it
-/// is.
-const CHOICE: &str = "run `landfall failover resolve` with `--keep here` or `--keep there`";
-
-/// The verdict over a primary of which another cluster runs a branch: nothing is right until somebody has decided.
-pub fn at_branch(vm: VmId, rival: Option<&Rival>, verdict: Verdict) -> Verdict {
-    let Some(rival) = rival else { return verdict };
-    let mut reasons = Reasons::of(vm);
-    let why = match rival.keep {
-        None => "and you must choose which one to keep",
-        Some(Side::Here) => "which is being set aside",
-        Some(Side::There) => "which is kept",
-    };
-    let message = format!("{} runs a branch of it since a failover, {why}", rival.from);
-    reasons.critical("branched", message, format!("landfall failover status {vm}"));
-    reasons.verdict(ReplicationState::Error)
-}
-
-/// The verdict over a VM of which this cluster does not know whether it may run it.
-pub fn at_unknown(vm: VmId, mark: Option<&UnknownRight>, verdict: Verdict) -> Verdict {
-    let Some(mark) = mark else { return verdict };
-    let mut reasons = Reasons::of(vm);
-    let command = format!("landfall failover status {vm}");
-    match mark.decided {
-        None => {
-            let why = format!(
-                "since `cluster recover`, this cluster does not know whether it may run it, until the other cluster \
-                 answers; if that one cannot answer, {CHOICE}"
-            );
-            reasons.critical("right_unknown", why, command);
-            reasons.verdict(ReplicationState::Error)
-        }
-        Some(Side::There) => {
-            reasons.critical(
-                "right_given_up",
-                format!(
-                    "it was decided that the other cluster runs it, but that cluster does not confirm it; to change \
-                     the decision, {CHOICE}"
-                ),
-                command,
-            );
-            reasons.verdict(ReplicationState::Error)
-        }
-        // By an operator's word: the other cluster has not heard of it yet.
-        Some(Side::Here) => verdict,
-    }
-}
-
-/// `silent`: the node that runs the VM does not answer.
-fn failed_over(vm: VmId, state: ReplicationState, reason: &str, silent: bool) -> Verdict {
-    let mut reasons = Reasons::of(vm);
-    let command = format!("landfall failover status {vm}");
-    if silent {
-        reasons.critical(HOLDER_SILENT, "the node that runs it does not answer", command.clone());
-    }
-    reasons.warning("failed_over", reason, command);
-    reasons.verdict(state)
+    Some(Refusal { message: format!("it is failed over and does not run: {}", why.message), ..why })
 }
 
 /// Whether a VM that a failover has started at `me` is not wanted there any more, without this node having been asked:
 /// the failover was taken back while the node did not answer.
-pub fn is_given_up(state: &State, vm: VmId, me: MemberId) -> bool {
-    let runs_here = state.promotions.get(&vm).is_some_and(|promotion| promotion.holder == me);
-    state.replicas.contains(&vm) && !runs_here && !state.returns.contains(&vm) && !state.is_right_unknown(vm)
+pub fn is_given_up(vm: &VmRecord<'_>, me: MemberId) -> bool {
+    let runs_here = vm.promotion.is_some_and(|promotion| promotion.holder == me);
+    vm.replica.is_some() && !runs_here && vm.returning.is_none() && !vm.is_right_unknown()
 }
 
 /// The command of a launch over other images: wherever it names one of the primary's, the failover's stands instead.
@@ -247,7 +138,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use landfall_api::shapes::vm::Health;
 
     fn point(sequence: u64, consistency: Consistency) -> Point {
         Point {
@@ -260,26 +150,6 @@ mod tests {
             state: PointState::Listed,
             stays: true,
             verified_at: None,
-        }
-    }
-
-    #[test]
-    fn what_is_suggested_for_a_vm_with_two_sides_can_be_pasted_and_the_sentence_has_the_choice() {
-        let vm = VmId(uuid::Uuid::from_u128(7));
-        let well = || Verdict { state: ReplicationState::Replicating, health: Health::Normal, details: Vec::new() };
-        let (since, from) = (UnixMillis(0), "r-cap.contoso.com".parse().unwrap());
-        let point = PointName { sequence: 1, root: Root([1; 32]) };
-        let rival = Rival { id: PromotionId(1), parent: None, from, point, since, keep: None, yielded: false };
-        let rival = |keep| Rival { keep, ..rival.clone() };
-        let mark = |decided| UnknownRight { since, lost_run: false, decided };
-        let branches =
-            [None, Some(Side::Here), Some(Side::There)].map(|keep| at_branch(vm, Some(&rival(keep)), well()));
-        let unknown = [None, Some(Side::There)].map(|decided| at_unknown(vm, Some(&mark(decided)), well()));
-        for verdict in branches.iter().chain(&unknown) {
-            assert_eq!(verdict.details[0].command, format!("landfall failover status {vm}"));
-        }
-        for verdict in &unknown {
-            assert!(verdict.details[0].message.contains("`--keep here` or `--keep there`"), "{verdict:?}");
         }
     }
 
@@ -355,28 +225,6 @@ mod tests {
             learned(id, DepartureState::Departed(point), HandOff::Declined),
             Some(FailoverStep::Reinstate { id })
         );
-    }
-
-    #[test]
-    fn a_failed_over_vm_whose_node_is_silent_is_critical() {
-        let vm = VmId(uuid::Uuid::from_u128(7));
-        let point = PointName { sequence: 1, root: Root([1; 32]) };
-        let promotion = Promotion {
-            id: PromotionId(1),
-            parent: None,
-            kind: landfall_proto::model::FailoverKind::Unplanned,
-            point,
-            holder: MemberId::from_number(2),
-            order: None,
-            state: PromotionState::Completed,
-            started_at: UnixMillis(0),
-            loss: Loss::default(),
-        };
-        let verdict =
-            |silent| at_replica(vm, Some(&promotion), silent, Reasons::of(vm).verdict(ReplicationState::Error));
-        assert_eq!(verdict(false).health, Health::Warning);
-        let down = verdict(true);
-        assert_eq!((down.state, down.health, down.details.len()), (ReplicationState::FailedOver, Health::Critical, 2));
     }
 
     proptest! {

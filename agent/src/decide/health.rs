@@ -17,8 +17,9 @@ use landfall_proto::{Class, Code, Refusal};
 
 use super::health_rules as rules;
 pub use super::reason::Verdict;
-use super::reason::{CHECK_LOG, REPLICA_FAULT, Reasons, says_not_running};
+use super::reason::{REPLICA_FAULT, Reasons};
 use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_api::shapes::words::{Activity, Step};
 
 /// The code of a sender's fault where the other node does not answer, or the connection broke.
 const CONNECTION_LOST: &str = "connection_lost";
@@ -34,11 +35,18 @@ const BROKEN: [&str; 3] = ["invalid_file", "duplicate_vm", "image_unusable"];
 
 /// The code of a replica whose node does not answer.
 pub const HOLDER_SILENT: &str = "holder_silent";
+/// The same of a primary.
+pub const SENDER_SILENT: &str = "sender_silent";
+/// The code of a primary that no node has.
+pub const NO_SENDER: &str = "no_sender";
+/// The code of a VM whose newest point is too old.
+pub const POINT_LATE: &str = "point_late";
 
 fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
     if let Some(age) = rules::late(point.taken_at, interval, now) {
         let command = reasons.vm("show");
-        reasons.warning("point_late", format!("the newest recovery point is {} s old", age.as_secs()), command);
+        reasons.warning(POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
+        reasons.mended_by(Some("`landfall doctor` at the VM's own site finds what holds the points up".to_owned()));
     }
 }
 
@@ -71,10 +79,10 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
         reasons.warning("disk_left_out", message, reasons.vm("show"));
-        let first = format!("; before `vm enable`, run `{}`", reasons.vm("disable"));
-        reasons.mended_by(
-            fault.remedy.clone().map(|remedy| if remedy.contains("vm enable") { remedy + &first } else { remedy }),
-        );
+        let first = format!("; a new `vm enable` needs `{}` first", reasons.vm("disable"));
+        reasons.mended_by(Some(
+            fault.remedy.clone().unwrap_or_else(|| "mend the disk, or exclude it".to_owned()) + &first,
+        ));
     }
     if let Some(why) = &sender.reading.0.application_overdue {
         let message = format!("the last two application-consistent points are missing: {why}");
@@ -96,9 +104,9 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
         }
         Some(Code::PausedAtReplica) => {
             // What goes on with it is given at the other cluster, and so is none to be pasted here.
-            let message = format!("{}; to continue, run `{}` there", fault.message, reasons.vm("resume"));
-            let command = reasons.vm("show");
-            reasons.critical(&fault.code, message, command);
+            let remedy = format!("to continue, run `{}` there", reasons.vm("resume"));
+            reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
+            reasons.mended_by(Some(remedy));
             ReplicationState::Suspended
         }
         Some(Code::ResyncRequired) => {
@@ -142,7 +150,7 @@ fn way_to(receiver: &str) -> String {
 pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     let mut reasons = Reasons::of(vm);
     if let Some(fault) = fault {
-        let command = reasons.vm("show");
+        let command = if fault.remedy.is_some() { reasons.vm("show") } else { "landfall doctor".to_owned() };
         match BROKEN.contains(&fault.code.as_str()) {
             true => reasons.warning(&fault.code, fault.message.clone(), command),
             false => reasons.note(&fault.code, fault.message.clone(), command),
@@ -152,29 +160,14 @@ pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     Verdict { health: Health::NotApplicable, ..reasons.verdict(ReplicationState::Disabled) }
 }
 
-/// `verdict` over a VM that is failed over to this cluster. `run` is what its node says of it, where it answers.
-pub fn of_failed_over(vm: VmId, run: Option<&RunFigures>, verdict: Verdict) -> Verdict {
-    let Some(run) = run.filter(|run| run.step == "stopped" || (run.step != "running" && run.fault.is_some())) else {
-        return verdict;
-    };
-    // Its node says the same among what is wrong with the replica, in one sentence.
-    let others = verdict.details.into_iter().filter(|detail| !says_not_running(detail)).collect();
-    let mut reasons = Reasons::from(vm, others);
-    let (why, remedy) = match &run.fault {
-        Some(fault) => (format!(": {}", fault.message), fault.remedy.clone()),
-        None => (String::new(), Some(CHECK_LOG.to_owned())),
-    };
-    let message = format!("it is failed over to this cluster and does not run{why}");
-    reasons.critical("failed_over_stopped", message, format!("landfall failover status {vm}"));
-    reasons.mended_by(remedy);
-    reasons.verdict(verdict.state)
-}
-
 /// Why the old disks of a VM do not become a replica, for both sites. `run` is what their node does.
 pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
     // The VM was just stopped, and the step is repeated.
-    let fault =
-        run.filter(|run| run.step == RETURNING)?.fault.as_ref().filter(|fault| fault.code != "still_running")?;
+    let fault = run
+        .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
+        .fault
+        .as_ref()
+        .filter(|fault| fault.code != "still_running")?;
     let message =
         format!("the reversal fails at the site that the VM has left, so it has no replica: {}", fault.message);
     let remedy = fault.remedy.as_deref().unwrap_or("remove the cause there; the step is repeated automatically");
@@ -203,10 +196,11 @@ pub fn of_primary<N: Display>(
         let on = on.join(" and ");
         let message = format!("the VM is on more than one node, {on}: nothing is sent until only one of them has it");
         reasons.critical("on_several_nodes", message, command);
+        reasons.mended_by(Some("remove the VM from all but one of these nodes".to_owned()));
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.sender.is_none() {
-        reasons.critical("no_sender", "no node of this cluster has the VM", "landfall node list");
+        reasons.critical(NO_SENDER, "no node of this cluster has the VM", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     }
     if primary.paused.is_some() {
@@ -214,7 +208,7 @@ pub fn of_primary<N: Display>(
         reasons.warning("paused", "it is paused at the primary: nothing is sent", command);
     }
     let Some(sender) = sender else {
-        reasons.critical("sender_silent", "the node that sends it does not answer", "landfall node list");
+        reasons.critical(SENDER_SILENT, "the node that sends it does not answer", "landfall node list");
         return reasons.verdict(ReplicationState::Error);
     };
     let interval = sender
@@ -237,9 +231,11 @@ pub fn of_primary<N: Display>(
     if let Some(state) = sender.fault.as_ref().and_then(|refusal| fault(&mut reasons, refusal, receiver)) {
         return reasons.verdict(state);
     }
-    let state = match (&sender.acknowledged, sender.activity.as_str()) {
-        (_, "comparing") => ReplicationState::Resynchronizing,
-        (None, "placing" | "scheduled" | "queued") => ReplicationState::ReadyForInitialReplication,
+    let state = match (&sender.acknowledged, Activity::of(&sender.activity)) {
+        (_, Some(Activity::Comparing)) => ReplicationState::Resynchronizing,
+        (None, Some(Activity::Placing | Activity::Scheduled | Activity::Queued)) => {
+            ReplicationState::ReadyForInitialReplication
+        }
         (None, _) => ReplicationState::InitialReplication,
         (Some(_), _) => ReplicationState::Replicating,
     };

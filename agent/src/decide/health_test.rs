@@ -172,33 +172,6 @@ fn a_broken_vm_is_found_before_it_is_replicated_and_one_in_use_is_not() {
 }
 
 #[test]
-fn a_vm_that_is_failed_over_and_does_not_run_is_critical() {
-    let before = || Reasons::from(vm().id, Vec::new()).verdict(ReplicationState::FailedOver);
-    let run = |step: &str, fault| RunFigures { step: step.to_owned(), fault, ..RunFigures::default() };
-    assert_eq!(of_failed_over(vm().id, Some(&run("running", None)), before()), before());
-    assert_eq!(of_failed_over(vm().id, None, before()), before(), "a silent node is told of elsewhere");
-    let stopped = of_failed_over(vm().id, Some(&run("stopped", None)), before());
-    assert_eq!((stopped.state, stopped.health), (ReplicationState::FailedOver, Health::Critical));
-    let fault = Refusal::new(Class::Failed, "start_failed", "qemu is missing").remedy("install it");
-    let failed = of_failed_over(vm().id, Some(&run("starting", Some(fault))), before());
-    assert!(failed.reasons()[0].contains("qemu is missing"), "{failed:?}");
-    assert_eq!(failed.details[0].remedy.as_deref(), Some("install it"));
-}
-
-#[test]
-fn that_a_failed_over_vm_does_not_run_is_told_once_and_with_what_helps() {
-    let mut reasons = Reasons::of(vm().id);
-    reasons.critical("replica_fault", "it is failed over and does not run: it has stopped", "landfall event tail");
-    reasons.critical("replica_fault", "the disk is full", "landfall event tail");
-    let run = RunFigures { step: "stopped".to_owned(), ..RunFigures::default() };
-    let verdict = of_failed_over(vm().id, Some(&run), reasons.verdict(ReplicationState::FailedOver));
-    let critical = Health::Critical;
-    assert_eq!(codes(&verdict), [("replica_fault", critical), ("failed_over_stopped", critical)], "{verdict:?}");
-    assert!(verdict.details[0].message.contains("full"), "another fault stays: {verdict:?}");
-    assert!(verdict.details[1].remedy.as_deref().is_some_and(|remedy| remedy.contains("log")), "{verdict:?}");
-}
-
-#[test]
 fn a_disk_that_grows_is_a_warning_while_it_is_followed_and_one_that_shrank_is_critical() {
     let sized = |disk| {
         let fault = crate::decide::disk_size::check(&"vda".parse().unwrap(), 4096, disk).err();

@@ -7,7 +7,7 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::notified::Notified;
 
-use super::night::PRIMARY_SILENT;
+use super::causes::PRIMARY_SILENT;
 
 /// The warnings that are worth a notice; everything critical is.
 const WARNINGS: [&str; 9] = [

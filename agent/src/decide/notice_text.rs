@@ -3,7 +3,7 @@
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::notice::Notice;
 
-use super::night::span;
+use super::causes::span;
 use super::notice::News;
 
 /// The most findings in one notice: it must fit into a variable of a hook's environment.

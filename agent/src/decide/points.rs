@@ -61,7 +61,8 @@ pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: 
     if !has_passed(interval.saturating_mul(2), read_at, now) {
         return verdict;
     }
-    let mut reasons = Reasons::from(vm, verdict.details);
+    let mut reasons = Reasons::of(vm);
+    reasons.extend(verdict.details);
     let message = format!("parts of its replica have not been read back since {}", Utc(read_at));
     reasons.warning("read_back_overdue", message, "landfall settings show");
     let remedy = "wait if Landfall was just upgraded; otherwise raise scrub_rate or scrub_interval with `landfall \

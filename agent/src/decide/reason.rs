@@ -10,16 +10,8 @@ use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
 pub(super) const CHECK_LOG: &str =
     "check why in the VM's own log, on the node that `landfall failover status VM` names";
 
-/// How the reason begins why a failed-over VM does not run, also where a node says it among what is wrong with its replica.
-pub(super) const NOT_RUNNING: &str = "it is failed over and does not run";
-
 /// The code of what a replica's node says is wrong with it.
 pub(super) const REPLICA_FAULT: &str = "replica_fault";
-
-/// Whether `detail` is what the node of a failed-over VM says of it, because the VM does not run.
-pub(super) fn says_not_running(detail: &HealthDetail) -> bool {
-    detail.code == REPLICA_FAULT && detail.message.starts_with(NOT_RUNNING)
-}
 
 /// How it stands, how well it is, and why it is not better: the worst reason first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,9 +43,9 @@ impl Reasons {
         Self { vm, details: Vec::new() }
     }
 
-    /// Those that were found before.
-    pub(super) fn from(vm: VmId, details: Vec<HealthDetail>) -> Self {
-        Self { vm, details }
+    /// Adds reasons that were found before.
+    pub(super) fn extend(&mut self, details: Vec<HealthDetail>) {
+        self.details.extend(details);
     }
 
     /// Nobody needs to look: it says why something cannot be done now.
@@ -111,20 +103,18 @@ impl Reasons {
 
     /// No point is complete; `starts_at` is when the first copy begins, where that is still to come.
     pub(super) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
-        match starts_at {
+        let (code, message, remedy) = match starts_at {
             Some(at) => {
-                let command = self.vm("show");
-                self.warning(
-                    "initial_copy_scheduled",
-                    format!("the initial copy starts at {}", Utc::from(at)),
-                    command,
-                );
+                ("initial_copy_scheduled", format!("the initial copy starts at {}", Utc::from(at)), "wait until then")
             }
-            None => {
-                let command = self.vm("show");
-                self.warning("initial_copy_incomplete", "the initial copy is not complete", command);
-            }
-        }
+            None => (
+                "initial_copy_incomplete",
+                "the initial copy is not complete".to_owned(),
+                "wait for it; `landfall vm list` at the VM's own site shows how far it is",
+            ),
+        };
+        self.warning(code, message, self.vm("show"));
+        self.mended_by(Some(remedy.to_owned()));
     }
 
     /// The verdict where it stands as `state`.

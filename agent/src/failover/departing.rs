@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Departure, DepartureState, FailoverStep, Primary};
 use landfall_proto::{Class, Refusal};
@@ -30,12 +31,12 @@ const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Failover {
     pub(super) fn reconcile_departures(&self, state: &Arc<State>) {
-        for (vm, departure) in state.departures.iter() {
-            let Some(primary) = state.primaries.get(vm) else { continue };
+        for vm in state.failovers() {
+            let (Some(departure), Some(primary)) = (vm.departure, vm.primary) else { continue };
             if primary.sender != Some(self.node.me) {
                 continue;
             }
-            let (vm, departure, primary) = (*vm, departure.clone(), primary.clone());
+            let (vm, departure, primary) = (vm.id, departure.clone(), primary.clone());
             self.work(vm, |this| async move { this.depart(vm, departure, primary).await });
         }
     }
@@ -47,15 +48,15 @@ impl Failover {
             DepartureState::Preparing => self.prepare(vm, &departure, &primary).await,
             state => {
                 let step = match state {
-                    DepartureState::Departed(_) => "departed",
-                    DepartureState::Recalling(_) => "recalling",
-                    _ => "released",
+                    DepartureState::Departed(_) => Step::Departed,
+                    DepartureState::Recalling(_) => Step::Recalling,
+                    _ => Step::Released,
                 };
                 self.step(vm, step, None);
                 self.stop_primary(vm).await?;
                 if matches!(state, DepartureState::Departed(_)) {
                     let mut states = self.node.consensus.watch_state();
-                    let over = states.wait_for(|state| state.departures.get(&vm) != Some(&departure));
+                    let over = states.wait_for(|state| state.vm(vm).departure != Some(&departure));
                     if timeout(CHECK_BACK_INTERVAL, over).await.is_ok() {
                         return Ok(());
                     }
@@ -79,7 +80,7 @@ impl Failover {
 
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
-        self.step(vm, "stopping", None);
+        self.step(vm, Step::Stopping, None);
         // The plan has asked too, but perhaps another node, and the VM may have changed since.
         let notes = self.node.vms.service()?.obstacles(vm).await?;
         if let Some(obstacle) = obstacles(&primary.vm, notes).next() {
@@ -88,7 +89,7 @@ impl Failover {
         }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
-        self.step(vm, "sending", None);
+        self.step(vm, Step::Sending, None);
         let acknowledged = || self.senders.figures(vm).and_then(|figures| figures.acknowledged);
         let before = acknowledged().map_or(0, |point| point.sequence);
         let last = async {
@@ -99,7 +100,7 @@ impl Failover {
                 {
                     return Some(point);
                 }
-                if self.node.state().departures.get(&vm) != Some(departure) {
+                if self.node.state().vm(vm).departure != Some(departure) {
                     return None;
                 }
                 sleep(CHECK_INTERVAL).await;

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{FailoverStep, HandOff, Promotion, Rival, Side};
 use landfall_proto::{Code, Refusal};
@@ -29,18 +30,18 @@ pub(super) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
 
 impl Failover {
     pub(super) fn reconcile_divergences(&self, state: &Arc<State>) {
-        for (vm, promotion) in state.promotions.iter() {
+        for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
             let mine = promotion.holder == self.node.me && stands(promotion);
-            if mine && self.telling.lock().insert(*vm) {
-                let (this, vm, promotion) = (self.clone(), *vm, promotion.clone());
+            if mine && self.telling.lock().insert(vm) {
+                let (this, promotion) = (self.clone(), promotion.clone());
                 self.node.tasks.spawn(async move { this.tell_branch(vm, promotion).await });
             }
         }
         for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
-            if let Some(rival) = state.rivals.get(vm) {
+            if let Some(rival) = state.vm(*vm).rival {
                 let (vm, rival) = (*vm, rival.clone());
                 self.work(vm, |this| async move { this.face(vm, rival).await });
-            } else if !state.departures.contains(vm) && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
+            } else if state.vm(*vm).departure.is_none() && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
                 let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
                 self.node.tasks.spawn(async move {
                     let free = NoticeGuard { this, vm };
@@ -67,8 +68,7 @@ impl Failover {
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
             let branch = question::branch(vm, id, parent, point);
-            let is_over =
-                |state: &Arc<State>| !state.promotions.get(&vm).is_some_and(|now| now.id == id && stands(now));
+            let is_over = |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && stands(now));
             tokio::select! {
                 answer = peers::first_answer(&free.this.node, peer, &branch) => {
                     if let Ok(Err(refusal)) = answer {
@@ -95,7 +95,7 @@ impl Failover {
     /// What is decided about a branch elsewhere is done here.
     async fn face(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         self.set_lock(vm, true).await?;
-        self.step(vm, if rival.yielded { "yielded" } else { "branched" }, None);
+        self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {
             self.stop_primary(vm).await?;
             self.stopped(vm).await?;

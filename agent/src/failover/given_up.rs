@@ -20,7 +20,7 @@ impl Failover {
     pub(super) fn reconcile_given_up_runs(&self, state: &State) {
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let vm = report.vm.id;
-            if report.role == VmRole::FailedOver && is_given_up(state, vm, self.node.me) {
+            if report.role == VmRole::FailedOver && is_given_up(&state.vm(vm), self.node.me) {
                 self.work(vm, |this| async move { this.give_way(vm).await });
             }
         }
@@ -31,7 +31,7 @@ impl Failover {
         // As of now, not as of when this node was last in touch.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&vm).filter(|_| is_given_up(&state, vm, self.node.me)) else {
+        let Some(replica) = state.replicas.get(&vm).filter(|_| is_given_up(&state.vm(vm), self.node.me)) else {
             return Ok(());
         };
         let service = self.node.vms.service()?;

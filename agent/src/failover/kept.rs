@@ -18,15 +18,16 @@ use landfall_replica::folder::Manifest;
 impl Failover {
     /// Has the copies that this node keeps list the point only from which a failover elsewhere has become final.
     pub(super) fn reconcile_kept(&self, state: &Arc<State>) {
-        let completed = state.promotions.iter().filter(|(_, promotion)| promotion.state == PromotionState::Completed);
+        let promotions = || state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?)));
+        let completed = promotions().filter(|(_, promotion)| promotion.state == PromotionState::Completed);
         let elsewhere = completed.filter(|(_, promotion)| promotion.holder != self.node.me);
-        self.kept.lock().retain(|id| state.promotions.iter().any(|(_, promotion)| promotion.id == *id));
+        self.kept.lock().retain(|id| promotions().any(|(_, promotion)| promotion.id == *id));
         for (vm, promotion) in elsewhere {
             let here = |replica: &&Replica| replica.in_sync.contains(&self.node.me);
-            let Some(replica) = state.replicas.get(vm).filter(here).cloned() else { continue };
+            let Some(replica) = state.replicas.get(&vm).filter(here).cloned() else { continue };
             let (id, point) = (promotion.id, promotion.point);
             if !self.kept.lock().contains(&id) {
-                self.work(*vm, |this| async move { this.retain_point(&replica, id, point).await });
+                self.work(vm, |this| async move { this.retain_point(&replica, id, point).await });
             }
         }
     }

@@ -21,17 +21,12 @@ use super::{Failover, SERVICE_DEADLINE};
 #[derive(Clone, Default)]
 pub(super) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 
-/// Whether a VM of this cluster may not be started.
-fn is_locked(state: &State, vm: VmId) -> bool {
-    state.departures.contains(&vm) || state.rivals.contains(&vm) || state.is_right_unknown(vm)
-}
-
 impl Failover {
     pub(super) fn reconcile_locks(&self, state: &State) {
         let mut applied = self.locks.0.lock();
         applied.retain(|vm, _| state.primaries.contains(vm));
         let due: Vec<VmId> =
-            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&is_locked(state, **vm))).copied().collect();
+            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&state.vm(**vm).is_locked())).copied().collect();
         drop(applied);
         for vm in due {
             self.work(vm, |this| async move { this.reconcile_lock(vm).await });
@@ -39,10 +34,10 @@ impl Failover {
     }
 
     async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
-        if !is_locked(&self.node.state(), vm) {
+        if !self.node.state().vm(vm).is_locked() {
             self.node.proposer.commit(Command::Probe).await?;
         }
-        let locked = is_locked(&self.node.state(), vm);
+        let locked = self.node.state().vm(vm).is_locked();
         self.set_lock(vm, locked).await
     }
 

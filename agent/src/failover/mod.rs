@@ -63,10 +63,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use obstacles::is_starting;
 pub(crate) use reversing::ask_to_keep;
 pub use runs::test_vm;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
@@ -139,10 +139,7 @@ impl Failover {
             self.reconcile_returns(&now);
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
-            self.node.runs.lock().retain(|vm, _| {
-                let begun = now.tests.contains(vm) || now.promotions.contains(vm) || now.departures.contains(vm);
-                begun || now.returns.contains(vm) || now.rivals.contains(vm)
-            });
+            self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover());
         }
     }
 
@@ -174,10 +171,10 @@ impl Failover {
         });
     }
 
-    fn step(&self, vm: VmId, step: &str, run_vm: Option<VmId>) {
+    fn step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
         let mut figures = self.node.runs.lock();
         let figures = figures.entry(vm).or_default();
-        step.clone_into(&mut figures.step);
+        step.word().clone_into(&mut figures.step);
         figures.run_vm = run_vm;
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::Replica;
@@ -25,11 +26,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a program that was found counts as there: programs go with updates of a node, which take longer than this.
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
-/// Whether a run at this step has not been started yet.
-pub(crate) fn is_starting(step: &str) -> bool {
-    matches!(step, "preparing" | "starting")
-}
-
 impl Failover {
     /// Looks again and again. Never ends.
     pub(super) async fn look_for_obstacles(&self) {
@@ -44,7 +40,7 @@ impl Failover {
             for replica in state.replicas.values().filter(|replica| kept(replica.vm.id)) {
                 let vm = replica.vm.id;
                 let was_found = found.contains_key(&vm);
-                if state.promotions.contains(&vm) {
+                if state.vm(vm).is_failed_over() {
                     found.remove(&vm);
                     self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
                 } else if !was_found {
@@ -66,12 +62,17 @@ impl Failover {
     pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
-        let at_rest = !state.promotions.contains(&vm) && !state.returns.contains(&vm);
+        let at_rest = !state.vm(vm).is_pinned();
         let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
         // Why a test does not start.
-        let of_test =
-            self.node.runs.lock().get(&vm).filter(|run| run.fault.is_some() && is_starting(&run.step)).cloned();
-        if of_test.is_some() && state.tests.contains(&vm) {
+        let of_test = self
+            .node
+            .runs
+            .lock()
+            .get(&vm)
+            .filter(|run| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting))
+            .cloned();
+        if of_test.is_some() && state.vm(vm).test.is_some() {
             return of_test;
         }
         match self.look_for_program(replica).await {
@@ -82,7 +83,7 @@ impl Failover {
     }
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
-        let promotion = state.promotions.get(&replica.vm.id).filter(|promotion| promotion.holder == self.node.me)?;
+        let promotion = state.vm(replica.vm.id).promotion.filter(|promotion| promotion.holder == self.node.me)?;
         not_running(replica, promotion, self.node.runs.lock().get(&replica.vm.id)?)
     }
 

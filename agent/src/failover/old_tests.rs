@@ -58,14 +58,14 @@ impl Failover {
         let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
         while let Some(changed) = changes.next().await {
             let state = self.node.state();
-            if matches!(&changed, Changed::Committed(before) if before.tests.is_shared(&state.tests)) {
+            if matches!(&changed, Changed::Committed(before) if state.runs_changed_since(before).is_empty()) {
                 continue;
             }
             self.end_test_vms(&state);
             clean.forget(self.node.outside.clock.now());
             let due = state.replicas.values().filter(|replica| {
                 let vm = replica.vm.id;
-                clean.is_due(vm, state.tests.contains(&vm))
+                clean.is_due(vm, state.vm(vm).test.is_some())
             });
             let folder = |replica: &Replica| self.replicas.folder(&replica.storage, replica.vm.id).ok();
             let folders: Vec<(VmId, PathBuf)> =
@@ -81,7 +81,7 @@ impl Failover {
     }
 
     fn end_test_vms(&self, state: &State) {
-        let wanted: BTreeSet<VmId> = state.tests.values().map(|test| test_vm(test.id)).collect();
+        let wanted: BTreeSet<VmId> = state.failovers().filter_map(|vm| vm.test).map(|test| test_vm(test.id)).collect();
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let vm = report.vm.id;
             if report.role == VmRole::Test && !wanted.contains(&vm) {
@@ -93,7 +93,7 @@ impl Failover {
     fn end_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
         for (vm, tests) in found {
             let Some(replica) = state.replicas.get(&vm).cloned() else { continue };
-            let wanted = state.tests.get(&vm).map(|test| test.id);
+            let wanted = state.vm(vm).test.map(|test| test.id);
             let left: Vec<PromotionId> = tests.into_iter().filter(|left| Some(*left) != wanted).collect();
             // The VM goes first.
             let runs = |id: &PromotionId| self.node.vms.vm(test_vm(*id)).is_some();
@@ -107,7 +107,7 @@ impl Failover {
     /// Whether the cluster wants a test, as of now and not as of when this node was last in touch.
     async fn is_unwanted(&self, vm: VmId) -> Result<bool, Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
-        Ok(!self.node.state().tests.values().any(|test| test_vm(test.id) == vm))
+        Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm(test.id) == vm))
     }
 
     async fn end_test_vm(&self, vm: VmId) -> Result<(), Refusal> {

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
@@ -30,11 +31,10 @@ use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
     pub(super) fn reconcile_returns(&self, state: &Arc<State>) {
-        for (vm, back) in state.returns.iter() {
-            let Some(replica) = state.replicas.get(vm).filter(|replica| replica.holder == self.node.me) else {
-                continue;
-            };
-            let (vm, back, replica) = (*vm, *back, replica.clone());
+        for vm in state.failovers() {
+            let replica = vm.replica.filter(|replica| replica.holder == self.node.me);
+            let (Some(&back), Some(replica)) = (vm.returning, replica) else { continue };
+            let (vm, replica) = (vm.id, replica.clone());
             self.work(vm, |this| async move { this.take_home(vm, back, replica).await });
         }
     }
@@ -42,7 +42,7 @@ impl Failover {
     /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
     async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
         self.set_lock(vm, true).await?;
-        self.step(vm, "returning", None);
+        self.step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
         let listed = service.list().await?;
         let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);

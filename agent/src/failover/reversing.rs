@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Promotion, PromotionState, Return};
@@ -38,7 +39,7 @@ pub(crate) async fn ask_to_keep(
 
 /// Whether a VM that a failover has brought here is this cluster's own: reversed, or detached from where it came from.
 fn is_own(state: &State, vm: VmId) -> bool {
-    !state.promotions.contains(&vm) && (state.primaries.contains(&vm) || state.is_detached(vm))
+    state.primaries.contains(&vm) || state.is_detached(vm)
 }
 
 impl Failover {
@@ -46,12 +47,13 @@ impl Failover {
     pub(super) fn reconcile_reversals(&self, state: &Arc<State>) {
         let reversing =
             |promotion: &Promotion| promotion.state == PromotionState::Reversing && promotion.holder == self.node.me;
-        for (vm, promotion) in state.promotions.iter().filter(|(_, promotion)| reversing(promotion)) {
+        for vm in state.failovers() {
+            let Some(promotion) = vm.promotion.filter(|promotion| reversing(promotion)) else { continue };
             // The VM is brought up first: what is not there cannot be replicated.
             if !self.settled.lock().iter().any(|(id, _)| *id == promotion.id) {
                 continue;
             }
-            let (vm, promotion) = (*vm, promotion.clone());
+            let (vm, promotion) = (vm.id, promotion.clone());
             self.work(vm, |this| async move { this.go_the_other_way(vm, promotion).await });
         }
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
@@ -63,7 +65,7 @@ impl Failover {
     }
 
     async fn go_the_other_way(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
-        self.step(vm, "reversing", Some(vm));
+        self.step(vm, Step::Reversing, Some(vm));
         let state = self.node.state();
         let blockers = ask_to_keep(&self.node, &state, vm, &promotion, false).await?;
         if let Some(blocker) = blockers.into_iter().next() {

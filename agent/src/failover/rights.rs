@@ -31,18 +31,17 @@ pub async fn reconcile(node: Node) {
     round.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         round.tick().await;
-        if node.state().unknown_rights.is_empty() {
-            let mut states = node.consensus.watch_state();
-            if states.wait_for(|state| !state.unknown_rights.is_empty()).await.is_err() {
-                return;
-            }
+        let mut states = node.consensus.watch_state();
+        if states.wait_for(|state| state.failovers().any(|vm| vm.unknown_right.is_some())).await.is_err() {
+            return;
         }
         node.owning().await;
         let (begun, state) = (Instant::now(), node.state());
         let mut silent: Vec<Fqdn> = Vec::new();
-        for (vm, mark) in state.unknown_rights.iter() {
-            let Some(to) = other_cluster(&state, *vm).filter(|to| !silent.contains(to)) else { continue };
-            match reconcile_one(&node, &state, *vm, mark).await {
+        for record in state.failovers() {
+            let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
+            let (Some(mark), Some(to)) = (record.unknown_right, to) else { continue };
+            match reconcile_one(&node, &state, vm, mark).await {
                 Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
                 Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
                 Ok(()) => {}
@@ -52,12 +51,6 @@ pub async fn reconcile(node: Node) {
             }
         }
     }
-}
-
-/// The cluster at the other end of a VM's replication.
-fn other_cluster(state: &State, vm: VmId) -> Option<Fqdn> {
-    let primary = state.primaries.get(&vm).map(|primary| &primary.to);
-    primary.or_else(|| state.replicas.get(&vm).map(|replica| &replica.primary)).cloned()
 }
 
 async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight) -> Result<(), Refusal> {
@@ -75,7 +68,7 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight
 
 /// What the other cluster of a VM has committed about the right to run it.
 pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
-    let to = other_cluster(state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
     let before = Position::new(state.incarnation, 0);
     peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
@@ -98,13 +91,13 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
 impl Failover {
     /// A VM of which an operator has said that it is the other cluster's is stopped where it is.
     pub(super) fn reconcile_given_up(&self, state: &State) {
-        for (vm, mark) in state.unknown_rights.iter().filter(|(_, mark)| mark.decided == Some(Side::There)) {
-            let here = state.primaries.get(vm).is_some_and(|primary| primary.sender == Some(self.node.me));
-            if here && !state.departures.contains(vm) && !state.rivals.contains(vm) {
-                let (vm, mark) = (*vm, *mark);
+        for vm in state.failovers() {
+            let Some(&mark) = vm.unknown_right.filter(|mark| mark.decided == Some(Side::There)) else { continue };
+            if vm.primary.is_some_and(|primary| primary.sender == Some(self.node.me)) && !vm.is_leaving_or_branched() {
+                let vm = vm.id;
                 self.work(vm, |this| async move {
                     this.set_lock(vm, true).await?;
-                    match this.node.state().unknown_rights.get(&vm) == Some(&mark) {
+                    match this.node.state().vm(vm).unknown_right == Some(&mark) {
                         true => this.stop_primary(vm).await,
                         false => Ok(()),
                     }

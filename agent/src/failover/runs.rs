@@ -9,8 +9,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
-use landfall_proto::model::{FailoverStep, PointName, PromotionId, PromotionState, Replica, VmSpec};
+use landfall_proto::model::{FailoverStep, PointName, PromotionId, PromotionState, Replica, TestRun, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
@@ -51,12 +52,10 @@ impl Wanted {
 
     /// Whether it is still what the cluster wants.
     pub(super) fn stands(&self, state: &State) -> bool {
-        let vm = &self.replica.vm.id;
+        let vm = state.vm(self.replica.vm.id);
         match self.test {
-            true => state.tests.get(vm).is_some_and(|test| test.id == self.id),
-            false => {
-                state.promotions.get(vm).is_some_and(|promotion| promotion.id == self.id && !promotion.state.is_over())
-            }
+            true => vm.test.is_some_and(|test| test.id == self.id),
+            false => vm.promotion.is_some_and(|promotion| promotion.id == self.id && !promotion.state.is_over()),
         }
     }
 }
@@ -74,18 +73,18 @@ pub(super) fn silent(what: &str) -> Refusal {
 impl Failover {
     pub(super) fn reconcile_runs(&self, state: &Arc<State>) {
         let mut wanted = Vec::new();
-        for (vm, test) in state.tests.iter().filter(|(_, test)| test.node == self.node.me) {
-            let Some(replica) = state.replicas.get(vm).cloned() else { continue };
-            wanted.push(Wanted { replica, id: test.id, point: test.point, test: true, completed: false });
-        }
-        for (vm, promotion) in state.promotions.iter().filter(|(_, promotion)| promotion.holder == self.node.me) {
-            let Some(replica) = state.replicas.get(vm).cloned() else { continue };
+        for vm in state.failovers() {
+            let Some(replica) = vm.replica.cloned() else { continue };
+            if let Some(&TestRun { id, point, .. }) = vm.test.filter(|test| test.node == self.node.me) {
+                wanted.push(Wanted { replica: replica.clone(), id, point, test: true, completed: false });
+            }
+            let Some(promotion) = vm.promotion.filter(|promotion| promotion.holder == self.node.me) else { continue };
             let completed = promotion.state == PromotionState::Completed;
             let (id, point) = (promotion.id, promotion.point);
             let run = Wanted { replica, id, point, test: false, completed };
             if promotion.state.is_over() {
                 let keep = promotion.state == PromotionState::Abandoning;
-                self.work(*vm, |this| async move { this.take_back(&run, keep).await });
+                self.work(vm.id, |this| async move { this.take_back(&run, keep).await });
             } else {
                 wanted.push(run);
             }
@@ -106,8 +105,8 @@ impl Failover {
     fn show(&self, run: &Wanted) {
         let Some(report) = self.node.vms.vm(run.vm()) else { return };
         let step = match report.state {
-            VmState::Running => "running",
-            VmState::Stopped => "stopped",
+            VmState::Running => Step::Running,
+            VmState::Stopped => Step::Stopped,
         };
         let vm = run.replica.vm.id;
         self.step(vm, step, Some(run.vm()));
@@ -117,7 +116,7 @@ impl Failover {
     /// Makes the images, registers the VM and starts it. Every part may be done again.
     async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        self.step(vm, "preparing", Some(run.vm()));
+        self.step(vm, Step::Preparing, Some(run.vm()));
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);
         let folder = self.prepare_images(&run, &store).await?;
@@ -145,7 +144,7 @@ impl Failover {
             // It may have been kept off here as a primary, before it came back as a replica.
             self.set_lock(vm, false).await?;
         }
-        self.step(vm, "starting", Some(run.vm()));
+        self.step(vm, Step::Starting, Some(run.vm()));
         self.start(&run, &folder).await?;
         self.settled.lock().insert((id, run.completed));
         Ok(())
@@ -206,7 +205,7 @@ impl Failover {
     /// commit.
     async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        self.step(vm, "stopping", Some(vm));
+        self.step(vm, Step::Stopping, Some(vm));
         let service = self.node.vms.service()?;
         self.stop(service.as_ref(), vm).await?;
         self.register(run, run.replica.vm.clone(), None).await?;

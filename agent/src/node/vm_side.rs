@@ -251,9 +251,12 @@ impl VmSide {
     }
 }
 
+/// The code by which a node reports that a VM is a test failover.
+pub const TEST_VM: &str = "test_vm";
+
 /// Why the VM of a test failover is not replicated itself.
 fn test_vm() -> Refusal {
-    Refusal::new(Class::Refused, "test_vm", "this VM is a test failover, which is removed when the test ends")
+    Refusal::new(Class::Refused, TEST_VM, "this VM is a test failover, which is removed when the test ends")
         .field("vm")
         .remedy("name the VM that is being tested")
 }

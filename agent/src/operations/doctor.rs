@@ -20,6 +20,7 @@ use crate::decide::network::planned;
 use crate::decide::placement::Candidate;
 use crate::decide::rotation_findings::RotationFact;
 use crate::decide::silence;
+use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
 use crate::node::Node;
 use crate::node::question;
@@ -101,7 +102,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         at: facts.now.into(),
         level: found.first().map_or(Level::Ok, |worst| worst.level),
         checks: facts.checks(),
-        causes: crate::decide::night::causes(&state, &found),
+        causes: crate::decide::causes::causes(&state, &found),
         findings: found,
     })
 }
@@ -145,8 +146,8 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
         nodes: candidates
             .into_iter()
             .map(|candidate| {
-                let behind = facts_of(candidate.member).is_some_and(|facts| facts.settings_revision < state.revision());
-                node_fact(state, candidate, is_live, behind)
+                let facts = facts_of(candidate.member);
+                node_fact(state, candidate, is_live, facts.as_ref())
             })
             .collect(),
         rotation: status.ca.rotation.as_ref().map(|rotation| RotationFact {
@@ -196,12 +197,17 @@ fn answers(state: &State, name: &NodeName, live: impl Fn(&MemberId) -> bool) -> 
     state.member_named(name).is_some_and(|member| live(&member.id))
 }
 
-fn node_fact(state: &State, candidate: Candidate, live: impl Fn(&MemberId) -> bool, behind: bool) -> NodeFact {
+fn node_fact(
+    state: &State,
+    candidate: Candidate,
+    live: impl Fn(&MemberId) -> bool,
+    facts: Option<&NodeFacts>,
+) -> NodeFact {
+    let behind = facts.is_some_and(|facts| facts.settings_revision < state.revision());
     let member = candidate.member;
-    let service = candidate.vm_service_fault.filter(|_| !candidate.witness).map(|why| {
-        let level = if why.starts_with("is degraded") { Level::Warning } else { Level::Critical };
-        (level, why)
-    });
+    let level =
+        if facts.is_some_and(|facts| facts.vm_service.state == "degraded") { Level::Warning } else { Level::Critical };
+    let service = candidate.vm_service_fault.filter(|_| !candidate.witness).map(|why| (level, why));
     let rooms = candidate.rooms.into_iter().map(|room| RoomFact {
         held: state
             .replicas

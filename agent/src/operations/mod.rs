@@ -282,11 +282,11 @@ impl Operations for Agent {
     }
 
     async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.control()?.node, &vm, true).await
+        power::set(&self.control()?, &vm, true).await
     }
 
     async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.control()?.node, &vm, false).await
+        power::set(&self.control()?, &vm, false).await
     }
 
     async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {

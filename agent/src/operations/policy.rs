@@ -278,7 +278,7 @@ pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
         let mut status = peer_status(node, peer);
         if let Some(since) = watch.silent_since(&peer.list.cap) {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
-            status.health_reasons.push(crate::decide::night::silent_peer(&peer.list.cap, since).message);
+            status.health_reasons.push(crate::decide::causes::silent_peer(&peer.list.cap, since).message);
         }
         status
     };
@@ -300,7 +300,12 @@ fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
             .list
             .members
             .iter()
-            .map(|member| PeerMember { node: member.node.clone(), address: member.control, witness: member.witness })
+            .map(|member| PeerMember {
+                node: member.node.clone(),
+                address: member.control,
+                witness: member.witness,
+                fqdn: Some(member.fqdn.clone()),
+            })
             .collect(),
     }
 }

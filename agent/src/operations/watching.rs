@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::decide::silence::{self, ASK_EVERY, Unanswered};
-use crate::decide::{night, notice_text};
+use crate::decide::{causes, notice_text};
 use crate::node::heard;
 use crate::node::peers::first_answer;
 use crate::node::question;
@@ -51,7 +51,8 @@ pub async fn watch_peers(agent: Agent) {
                 Unanswered::OneWay => drop(watched.one_way.insert(cap)),
                 Unanswered::Silent(since) => {
                     if !before.contains_key(&cap) {
-                        node.events.record(Happening::warning(night::PEER_SILENT, format!("no node of {cap} answers")));
+                        node.events
+                            .record(Happening::warning(causes::PEER_SILENT, format!("no node of {cap} answers")));
                     }
                     // The only member that heard it last may be gone by now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
@@ -65,7 +66,7 @@ pub async fn watch_peers(agent: Agent) {
 /// What `doctor` says of silent peers and of this node's installation.
 pub(super) fn findings(control: &Parts) -> Vec<Finding> {
     let mut found: Vec<Finding> =
-        control.watch.lock().silent.iter().map(|(cap, since)| night::silent_peer(cap, *since)).collect();
+        control.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(cap, *since)).collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = control.node.name.to_string();
         found.push(Finding {

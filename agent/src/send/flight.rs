@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 
 use super::capture::discard;
 use super::parcel::{Parcel, Purpose, Wrapper};
+use super::progress::Progress;
 use super::record::PointContent;
 use super::session::{Session, Trouble};
 use super::{EXTENTS_AHEAD, Line, Sender};
@@ -82,8 +83,13 @@ impl Sender {
         let mut spool = self.read_spool(first);
         session.begin(change_set).await?;
         let mut extents = first;
+        // After a reversal, this change set holds all that differs from the old disks.
+        let total = self.figures.borrow().in_flight.map_or(0, |flight| flight.bytes);
+        let progress = (line.record.points.is_empty() && session.lists_points()).then(|| Progress::of(self, total));
         while let Some(extent) = spool.recv().await {
-            session.carry(extent.map_err(Trouble::Spoilt)?, Some(&mut *turn)).await?;
+            let parcel = extent.map_err(Trouble::Spoilt)?;
+            progress.iter().for_each(|progress| progress.sent(parcel.content));
+            session.carry(parcel, Some(&mut *turn)).await?;
             extents += 1;
         }
         let acknowledged = session.end(extents).await?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::words::Activity;
 use landfall_proto::message::control::{Compared, InFlight};
 use landfall_proto::message::data::Tip;
 use landfall_proto::seam::Time;
@@ -52,12 +53,12 @@ impl Sender {
     /// instruction, with which a sender begins anew.
     pub(super) async fn hold_back(&self, line: &Line) {
         if self.primary.paused.is_some() {
-            self.activity("paused");
+            self.activity(Activity::Paused);
             std::future::pending::<()>().await;
         }
         let first = line.record.points.is_empty();
         let Some(starts_at) = self.primary.starts_at.filter(|_| first) else { return };
-        self.activity("scheduled");
+        self.activity(Activity::Scheduled);
         while self.node.outside.clock.wall() < starts_at {
             sleep(CLOCK_CHECK).await;
         }

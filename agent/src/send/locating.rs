@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_api::shapes::words::Activity;
 use landfall_proto::Code;
 use landfall_proto::client::ReplicaRequest;
 use landfall_proto::id::Epoch;
@@ -40,7 +41,7 @@ impl Sender {
         if let Some(at) = &line.at {
             return Ok(at.clone());
         }
-        self.activity("locating");
+        self.activity(Activity::Locating);
         if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
             let agents: Vec<_> = peer.list.members.iter().map(|member| member.control).collect();
             self.broker.set_agents(&agents);
@@ -69,7 +70,7 @@ impl Sender {
 
     /// The other side keeps no replica, or on a node that does not answer: it is placed anew.
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, Trouble> {
-        self.activity("placing");
+        self.activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &self.primary;
         let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, self.node.state().lineage(vm.id));
         let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of, lineage };

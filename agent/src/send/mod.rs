@@ -35,6 +35,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
@@ -181,7 +182,7 @@ impl Sender {
             self.compare_clocks(&mut line).await;
             self.figures.send_modify(|figures| {
                 figures.missed_cycles = pace.missed();
-                figures.activity = "waiting".to_owned();
+                figures.activity = Activity::Waiting.word().to_owned();
             });
         }
     }
@@ -224,7 +225,7 @@ impl Sender {
             }
             if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.interval() * hold::PATIENCE
             {
-                self.activity("waiting");
+                self.activity(Activity::Waiting);
                 sleep(slices::BUSY_PAUSE).await;
                 continue;
             }
@@ -244,7 +245,7 @@ impl Sender {
             }
             let fault = trouble.refusal();
             self.figures.send_modify(|figures| {
-                figures.activity = "retrying".to_owned();
+                figures.activity = Activity::Retrying.word().to_owned();
                 figures.fault = Some(fault);
                 figures.reading.0.failures += u64::from(!held);
             });
@@ -293,15 +294,15 @@ impl Sender {
         if line.flight.is_none() {
             let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.now());
             blocking(move || sender_folder.room.check(&sender_folder.folder, now)).await?;
-            self.activity("comparing");
+            self.activity(Activity::Comparing);
             self.borrow_indexes(line, session.newest).await;
             let base = prepare::base(self, line.record.acknowledged.clone(), &mut session).await?;
-            self.activity("capturing");
+            self.activity(Activity::Capturing);
             self.take_instant(line, base, &session).await?;
         }
         self.record_flight(line).await;
         let mut turn = self.transfers.turn(Arc::clone(&self.node.outside.clock)).await;
-        self.activity("sending");
+        self.activity(Activity::Sending);
         let sent = unless_moved(self.heard.clone(), &at, self.send_flight(line, &mut session, &mut turn)).await;
         drop(turn);
         if let Err(trouble) = &sent {
@@ -318,8 +319,8 @@ impl Sender {
         Ok(())
     }
 
-    fn activity(&self, word: &str) {
-        self.figures.send_modify(|figures| word.clone_into(&mut figures.activity));
+    fn activity(&self, activity: Activity) {
+        self.figures.send_modify(|figures| activity.word().clone_into(&mut figures.activity));
     }
 
     async fn open(&mut self, line: &Line, at: &Location) -> Result<Session, Trouble> {

@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 
+use landfall_api::shapes::words::Activity;
 use landfall_proto::id::Root;
 use landfall_proto::message::data::Extent;
 use landfall_proto::model::DiskSpec;
@@ -69,9 +70,9 @@ pub(super) async fn base(
     let copying = match session.newest {
         Some(_) => None,
         None => {
-            sender.activity("queued");
+            sender.activity(Activity::Queued);
             let place = sender.copies.enter().await;
-            sender.activity(if session.comparable { "comparing" } else { "copying" });
+            sender.activity(if session.comparable { Activity::Comparing } else { Activity::Copying });
             place
         }
     };

@@ -1,4 +1,4 @@
-//! How far a first copy is, for whoever waits for it.
+//! The progress of a first copy or of a reversal.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::Sender;
 use crate::keep::replicas::files::allocated;
 use crate::node::blocking::blocking;
 
-/// Shows a first copy in its sender's figures, as long as it lives.
+/// Shows the progress in its sender's figures, as long as it lives.
 pub(super) struct Progress {
     figures: watch::Sender<SenderFigures>,
     clock: Arc<dyn Clock>,
@@ -28,8 +28,13 @@ impl Progress {
             images.iter().filter(|image| !sender.primary.excluded.contains(&image.target)).cloned().collect();
         let held = |image: &Image| allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
         let total_bytes = blocking(move || Ok(images.iter().map(held).sum())).await?;
+        Ok(Self::of(sender, total_bytes))
+    }
+
+    /// None of `total_bytes` is sent yet.
+    pub(super) fn of(sender: &Sender, total_bytes: u64) -> Self {
         let clock = Arc::clone(&sender.node.outside.clock);
-        Ok(Self { figures: sender.figures.clone(), began: clock.now(), clock, total_bytes })
+        Self { figures: sender.figures.clone(), began: clock.now(), clock, total_bytes }
     }
 
     /// `bytes` more were sent.

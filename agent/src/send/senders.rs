@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use landfall_api::shapes::words::Activity;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
@@ -207,9 +208,9 @@ impl Senders {
         });
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
-            let released = state.departures.get(&vm).is_some_and(|departure| departure.state.released().is_some());
+            let released = state.vm(vm).is_released();
             let free =
-                primary.rivals.is_empty() && primary.stopped.is_none() && !released && !state.rivals.contains(&vm);
+                primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
             let mine = primary.sender == Some(self.node.me) && free;
             if !mine {
                 running.remove(&vm);
@@ -230,7 +231,7 @@ impl Senders {
         before.reading.0.copy = None;
         let first = SenderFigures {
             epoch: primary.sender_epoch,
-            activity: "starting".to_owned(),
+            activity: Activity::Starting.word().to_owned(),
             testing_interval_ms: self.node.config.testing.interval.map(|interval| interval.as_millis() as u64),
             fault: None,
             in_flight: None,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
 use crate::shapes::loss::LossIfDied;
+use crate::shapes::next::{NextStep, Phase};
 use crate::shapes::{Utc, WaitSeconds};
 
 /// What is to be done.
@@ -126,6 +127,12 @@ pub struct FailoverStatus {
     pub test: bool,
     /// What went wrong, while it lasts.
     pub fault: Option<ErrorBody>,
+    /// Where the VM is; null from an agent of 0.1.0.
+    #[serde(default)]
+    pub phase: Option<Phase>,
+    /// What comes next for it; null if nothing can be done now.
+    #[serde(default)]
+    pub next: Option<NextStep>,
 }
 
 /// A branch of a VM at the other cluster.

@@ -19,6 +19,7 @@ pub mod failure;
 pub mod hex;
 pub mod loss;
 pub mod network;
+pub mod next;
 pub mod node;
 pub mod notice;
 pub mod operations;
@@ -37,6 +38,7 @@ pub mod utc;
 pub mod vm;
 pub mod vm_set;
 pub mod wait;
+pub mod words;
 
 pub use failure::Failure;
 #[doc(inline)]

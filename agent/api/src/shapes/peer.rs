@@ -78,6 +78,9 @@ pub struct PeerMember {
     pub address: SocketAddr,
     /// Whether it is a witness.
     pub witness: bool,
+    /// Its full name, by which `doctor` calls it.
+    #[serde(default)]
+    pub fqdn: Option<Fqdn>,
 }
 
 /// The answer of `peer remove`.

@@ -30,6 +30,7 @@ use super::cluster::*;
 use super::disabled::*;
 use super::event::*;
 use super::failover::*;
+use super::next::*;
 use super::node::*;
 use super::peer::*;
 use super::places::*;
@@ -150,7 +151,12 @@ pub fn peer_status() -> PeerStatus {
         ca_key: hex::KeyHex(Fingerprint([0x01; 32])),
         position: Position::new(0, 7),
         confirmed_at: at(),
-        members: vec![PeerMember { node: name("p1"), address: "10.0.1.11:7443".parse().unwrap(), witness: false }],
+        members: vec![PeerMember {
+            node: name("p1"),
+            address: "10.0.1.11:7443".parse().unwrap(),
+            witness: false,
+            fqdn: Some(name("p1.contoso.com")),
+        }],
     }
 }
 
@@ -202,6 +208,8 @@ pub fn vm_status() -> VmStatus {
         last_verified_at: None,
         loss_if_died: None,
         read_back_at: None,
+        phase: Some(Phase::Receiving),
+        next: None,
     }
 }
 

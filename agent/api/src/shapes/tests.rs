@@ -159,7 +159,7 @@ fn authorizations_peers_and_tokens() {
         &json!({
             "cap": "p-broker-cap.contoso.com", "cluster": "Cluster-P", "health": "normal", "health_reasons": [],
             "ca_key": "01".repeat(32), "position": 7, "confirmed_at": "2025-11-22T18:42:41.250Z",
-            "members": [{"node": "p1", "address": "10.0.1.11:7443", "witness": false}],
+            "members": [{"node": "p1", "address": "10.0.1.11:7443", "witness": false, "fqdn": "p1.contoso.com"}],
         }),
     );
     golden(
@@ -192,7 +192,7 @@ fn vm_row() -> Value {
         "epoch": 31, "consistency": "crash", "last_point_at": "2025-11-22T18:42:41.250Z", "lag_seconds": 14,
         "recoverable_rpo_seconds": 14, "sent_bytes": 3_145_728, "wire_bytes": 1_200_000,
         "interval_seconds": 30, "copy": null, "totals": null, "last_tested_at": null, "last_verified_at": null,
-        "loss_if_died": null, "read_back_at": null,
+        "loss_if_died": null, "read_back_at": null, "phase": "receiving", "next": null,
     })
 }
 
@@ -410,7 +410,11 @@ fn failovers() {
                 "promotion": "0e".repeat(16), "at": "r-broker-cap.contoso.com", "point": 40,
                 "since": "2025-11-22T18:42:41.250Z", "keep": null,
             },
-            "branches": ["0d".repeat(16)], "test": false, "fault": null,
+            "branches": ["0d".repeat(16)], "test": false, "fault": null, "phase": "failed_over",
+            "next": {
+                "need": "due", "site": "here", "action": "complete", "alternatives": ["cancel"],
+                "sentence": samples::failover_status().next.unwrap().sentence,
+            },
         }),
     );
     golden(

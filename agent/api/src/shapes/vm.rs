@@ -10,6 +10,7 @@ use landfall_proto::model::{Adapter, Bandwidth, Frequency};
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
+use crate::shapes::next::{NextStep, Phase};
 use crate::shapes::places::{NodePath, SilentNode};
 pub use crate::shapes::reading::{Comparison, Reading};
 pub use crate::shapes::recovery_points::RecoveryPoints;
@@ -155,6 +156,12 @@ pub struct VmStatus {
     /// At the replica: when the oldest byte of its copies was last read back, or else written.
     #[serde(default)]
     pub read_back_at: Option<Utc>,
+    /// Where it is; null from an agent of 0.1.0.
+    #[serde(default)]
+    pub phase: Option<Phase>,
+    /// What comes next for it; null if nothing can be done now.
+    #[serde(default)]
+    pub next: Option<NextStep>,
 }
 
 impl VmStatus {
@@ -162,7 +169,8 @@ impl VmStatus {
     /// reached. `None` if it is not replicated, or is being failed over.
     pub fn exposure(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
-        let counts = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver);
+        let counts = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
+            && !matches!(self.phase, Some(Phase::Branched | Phase::Left));
         counts.then(|| self.recoverable_rpo_seconds.unwrap_or(u64::MAX))
     }
 }

@@ -42,7 +42,7 @@ impl From<WaitSeconds> for u64 {
 /// The answer if the wait ended first. `committed` says what was changed, `missing` what had not happened yet. Unlike
 /// every other refusal, this one does not mean that nothing was changed.
 pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
-    Refusal::new(Class::Failed, "timed_out", format!("{committed}; after {} s {missing}", wait.0))
+    Refusal::new(Class::Failed, "timed_out", format!("{committed}; the wait has ended after {} s: {missing}", wait.0))
         .field("wait_seconds")
         .remedy("the work continues automatically: check again later, or wait longer with --timeout")
 }

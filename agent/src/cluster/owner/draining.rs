@@ -95,9 +95,9 @@ pub fn ties<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Rep
         .map(|replica| {
             let vm = replica.vm.id;
             let usage = Use {
-                promoted: state.promotions.contains(&vm),
-                tested: state.tests.contains(&vm),
-                returning: state.returns.contains(&vm),
+                promoted: state.vm(vm).is_failed_over(),
+                tested: state.vm(vm).test.is_some(),
+                returning: state.vm(vm).returning.is_some(),
             };
             let candidates = sight::candidates(node, vm);
             (replica, drain::tie(replica, member, &candidates, &down, usage, sight::draw(state, vm, DRAW)))

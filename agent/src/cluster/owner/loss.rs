@@ -94,7 +94,7 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
         };
         // One that is failed over stays: its node, however silent, may run it. One whose disks are still to be taken in
         // stays where these are.
-        let stays = |vm| state.promotions.contains(vm) || state.returns.contains(vm);
+        let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned();
         for replica in state.replicas.values().filter(|replica| !stays(&replica.vm.id)) {
             let now = node.outside.clock.now();
             if let Some(rehome) = rehoming::rehome(replica, &nodes, patience, now) {

@@ -12,7 +12,7 @@ use landfall_api::shapes::Utc;
 
 /// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
 pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
-    if state.returns.contains(&replica.vm.id) {
+    if state.vm(replica.vm.id).returning.is_some() {
         if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
             return Some(fault);
         }
@@ -22,7 +22,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
                 .remedy("no action is needed: this is retried automatically"),
         );
     }
-    state.promotions.get(&replica.vm.id).map(|_| {
+    state.vm(replica.vm.id).promotion.map(|_| {
         Refusal::new(
             Class::Refused,
             Code::FailedOver.word(),

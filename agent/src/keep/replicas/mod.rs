@@ -286,7 +286,9 @@ impl Replicas {
         let figures = self.figures.lock().get(&vm).cloned()?;
         let unstaged = || self.unstaged.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
         // Without a point there is nothing yet that could run.
-        let obstacle = || self.obstacles.of(vm).filter(|_| !figures.points.is_empty()).map(|found| found.to_string());
+        // Why a failed-over VM does not run is reported with its run.
+        let could_run = !figures.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
+        let obstacle = || self.obstacles.of(vm).filter(|_| could_run).map(|found| found.to_string());
         Some(HolderFigures { epoch, fault: figures.fault.clone().or_else(unstaged).or_else(obstacle), ..figures })
     }
 

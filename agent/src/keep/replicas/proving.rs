@@ -134,7 +134,7 @@ impl Replicas {
 /// Whether a failover or a copy is under way.
 pub(super) fn is_busy(state: &State, vm: VmId) -> bool {
     let moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
-    moving || state.promotions.contains(&vm) || state.returns.contains(&vm) || state.tests.contains(&vm)
+    moving || state.vm(vm).is_in_failover()
 }
 
 /// What is to become of a reading.

@@ -23,8 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The VMs whose registration may have to change, since `before`.
 fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
     let mut changed = state.replicas.changed_since(&before.replicas);
-    changed.extend(state.promotions.changed_since(&before.promotions));
-    changed.extend(state.returns.changed_since(&before.returns));
+    changed.extend(state.runs_changed_since(before));
     changed
 }
 
@@ -67,7 +66,7 @@ impl Replicas {
         let wanted = state.replicas.iter().filter(|(vm, _)| due(vm)).map(|(_, replica)| replica);
         for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
-            if state.promotions.contains(&vm) || state.returns.contains(&vm) || failed_over.contains(&vm) {
+            if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
                 // It is registered as what it is now by whoever runs it, ends that, or takes its disks in.
                 continue;
             }

@@ -33,8 +33,8 @@ impl Wants for Committed {
             return true;
         }
         let state = self.consensus.state();
-        let tested = state.tests.get(&self.vm).map(|test| test.point.sequence);
-        let promoted = state.promotions.get(&self.vm).map(|promotion| promotion.point.sequence);
+        let tested = state.vm(self.vm).test.map(|test| test.point.sequence);
+        let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
         tested == Some(sequence) || promoted == Some(sequence)
     }
 }

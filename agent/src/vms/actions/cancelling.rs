@@ -1,11 +1,10 @@
 //! `failover cancel`: what takes a failover back, and whether the node that runs the VM can still do its part.
 
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::model::FailoverStep;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::failover::nothing;
+use crate::decide::verb::no_failover;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{figures, name};
 use landfall_api::shapes::failover::FailoverPlan;
@@ -18,25 +17,24 @@ pub(crate) fn back_or_gone(node: &NodeName, vm: VmId) -> String {
     )
 }
 
-/// The step that takes the failover of `vm` back, and what it does. `force` takes it back without the node that runs
-/// the VM, which is refused where that answers.
+/// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers.
 pub(crate) async fn prepare(
     control: &Parts,
     state: &State,
     vm: VmId,
     force: bool,
     plan: &mut FailoverPlan,
-) -> Result<FailoverStep, Refusal> {
+) -> Result<(), Refusal> {
     let refused = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
-    if let Some(departure) = state.departures.get(&vm) {
+    if state.vm(vm).departure.is_some() {
         if force {
             let message = format!("{} is failed over from this cluster and runs on none of its nodes", plan.name);
             return Err(refused("not_here", message).remedy("run the command without --force, or in the other cluster"));
         }
         plan.steps.push("take back the right to run it, unless the other cluster has already taken it".to_owned());
-        return Ok(FailoverStep::Recall { id: departure.id });
+        return Ok(());
     }
-    let promotion = state.promotions.get(&vm).ok_or_else(|| nothing(vm))?;
+    let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover(vm))?;
     let node = name(state, promotion.holder);
     let answers = figures(control, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
@@ -48,7 +46,7 @@ pub(crate) async fn prepare(
                 "{node}, which runs it, does not answer, and does this only once it answers: {back_or_gone}"
             ));
         }
-        return Ok(FailoverStep::Withdraw { id: promotion.id });
+        return Ok(());
     }
     if answers {
         let message = format!("{node}, which runs {}, answers", plan.name);
@@ -62,5 +60,5 @@ pub(crate) async fn prepare(
     plan.warnings.push(format!(
         "{node} must be off and stay off: if the VM still runs there, it runs twice once it is started elsewhere"
     ));
-    Ok(FailoverStep::GiveUp { id: promotion.id })
+    Ok(())
 }

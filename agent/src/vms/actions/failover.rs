@@ -3,11 +3,9 @@
 //! Whatever follows is done by [`crate::failover`] at the node whose part it is; a verb at most waits for it.
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::model::{
-    Command, FailoverStep, Loss, LossIfDied, PointName, Promotion, PromotionId, PromotionState, Replica, Side,
-};
+use landfall_proto::model::{Command, FailoverStep, PointName, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -16,12 +14,13 @@ use landfall_store::state::FILLED_BY;
 use super::network;
 use super::planned;
 use crate::decide::failover::loss;
-use crate::decide::night;
+use crate::decide::verb::{self, Choice, no_replica};
 use crate::failover::rehearsal;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
-use crate::vms::status::census::{committed_names, name, newest, resolve};
-use crate::vms::status::failover_status::status_of;
+use crate::vms::status::census::{name, newest, resolve};
+use crate::vms::status::failover_status::with_next_step;
+use crate::vms::status::reports::if_down;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
@@ -36,53 +35,55 @@ struct Prepared {
     plan: FailoverPlan,
     blockers: Vec<Refusal>,
     chosen: Option<Point>,
-    loss: Loss,
-    if_died: Option<LossIfDied>,
+    choice: Choice,
     /// The node that is to read the chosen point back before anything begins; `None` where that is not needed, or not
     /// wanted.
     to_prove: Option<MemberId>,
-    keep: Option<Side>,
-    /// The step, where looking has decided it already.
-    decided: Option<FailoverStep>,
 }
 
 /// One verb.
 pub async fn verb(control: &Parts, vm: &VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let id = resolve(&control.node, vm).await?;
-    let action = request.action;
-    carry_out(control, id, request).await.map_err(|refusal| night::refused(&control.node.state(), id, action, refusal))
-}
-
-async fn carry_out(control: &Parts, id: VmId, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let prepared = prepare(control, id, &request).await;
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
-        let state = control.node.state();
-        plan.blockers =
-            blockers.into_iter().map(|blocker| night::refused(&state, id, request.action, blocker).into()).collect();
+        for blocker in blockers {
+            plan.blockers.push(advised(control, id, request.action, blocker).await.into());
+        }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    if let Some(blocker) = prepared.blockers.first() {
-        return Err(blocker.clone());
+    match carry_out(control, id, &request, prepared).await {
+        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(control, id).await))),
+        Err(refusal) => Err(advised(control, id, request.action, refusal).await),
     }
-    // Without force a failover that is complete is not taken back, and the refusal says so.
-    let discards = |one: &Promotion| request.force || one.state != PromotionState::Completed;
-    let runs_here = control.node.state().promotions.get(&id).is_some_and(discards);
-    confirm(&request, &prepared.plan.name, request.action == FailoverAction::Cancel && runs_here)?;
+}
+
+/// The refusal of a verb at the wrong site, or of the wrong kind, gets the VM's next step as its remedy.
+async fn advised(control: &Parts, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
+    if !verb::is_misplaced(&control.node.state().vm(vm), action, &refusal) {
+        return refusal;
+    }
+    let Some(remedy) = if_down(control, vm).await else { return refusal };
+    let otherwise = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
+    refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
+}
+
+async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepared: Prepared) -> Result<(), Refusal> {
+    if let Some(blocker) = prepared.blockers.into_iter().next() {
+        return Err(blocker);
+    }
+    let discards = request.action == FailoverAction::Cancel && control.node.state().vm(id).is_failed_over();
+    confirm(request, &prepared.plan.name, discards)?;
     if request.action == FailoverAction::Discard {
-        super::discarding::discard(control, id, request.branch.as_deref()).await?;
-        return Ok(FailoverAnswer::Status(Box::new(status_of(control, id).await)));
+        return super::discarding::discard(control, id, request.branch.as_deref()).await;
     }
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(control, id, member, point, &request).await?;
+        sound::prove(control, id, member, point, request).await?;
     }
+    // Anew: the proof may have given the replica to another node.
     let state = control.node.state();
-    let step = match &prepared.decided {
-        Some(step) => step.clone(),
-        None => step_of(control, &state, id, request.action, &prepared)?,
-    };
-    if prepared.decided.is_none() && request.action == FailoverAction::Resolve && request.keep == Some(Side::Here) {
-        // Before anything is promised here: the other side must give way.
+    let step = verb::step(&state.vm(id), request.action, &prepared.choice)?;
+    if matches!(step, FailoverStep::Start { .. }) {
         super::resolving::ask_to_give_up(control, &state, id).await?;
     }
     let command = Command::Failover { vm: id, step: Box::new(step.clone()) };
@@ -92,7 +93,7 @@ async fn carry_out(control: &Parts, id: VmId, request: FailoverRequest) -> Resul
     if let Some(wait) = request.wait_seconds {
         effect::wait(control, id, &step, wait).await?;
     }
-    Ok(FailoverAnswer::Status(Box::new(status_of(control, id).await)))
+    Ok(())
 }
 
 fn said(action: FailoverAction) -> &'static str {
@@ -132,65 +133,11 @@ fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Re
     }
 }
 
-fn fresh_id(control: &Parts) -> PromotionId {
-    PromotionId(control.node.outside.random.u128())
-}
-
-pub(crate) fn nothing(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_failover", format!("there is no failover of VM {vm}"))
-        .field("vm")
-        .remedy("`landfall failover status VM` shows its failover; run the command in the cluster that started it")
-}
-
-/// The command that a verb commits.
-fn step_of(
-    control: &Parts,
-    state: &State,
-    vm: VmId,
-    action: FailoverAction,
-    prepared: &Prepared,
-) -> Result<FailoverStep, Refusal> {
-    let promotion = || state.promotions.get(&vm).map(|promotion| promotion.id).ok_or_else(|| nothing(vm));
-    let chosen = || {
-        let point = prepared.chosen.as_ref().ok_or_else(|| Refusal::not_found("point", "newest"))?;
-        Ok::<_, Refusal>(PointName { sequence: point.sequence, root: point.root })
-    };
-    let epoch = || state.replicas.get(&vm).map(|replica| replica.epoch).ok_or_else(|| no_replica(vm));
-    Ok(match action {
-        FailoverAction::Test => FailoverStep::Test { epoch: epoch()?, id: fresh_id(control), point: chosen()? },
-        FailoverAction::StopTest => {
-            FailoverStep::EndTest { id: state.tests.get(&vm).map(|test| test.id).ok_or_else(|| nothing(vm))? }
-        }
-        FailoverAction::Planned => FailoverStep::Depart { id: fresh_id(control) },
-        FailoverAction::Unplanned => {
-            let (epoch, id, point) = (epoch()?, fresh_id(control), chosen()?);
-            FailoverStep::Promote {
-                epoch,
-                id,
-                point,
-                loss: prepared.loss,
-                if_died: Since(prepared.if_died.filter(|_| state.level >= Level(4))),
-            }
-        }
-        FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
-        FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
-        // No command of the first: the cluster has decided already that it is not kept. The second is decided by now.
-        FailoverAction::Discard | FailoverAction::Cancel => return Err(nothing(vm)),
-        FailoverAction::Resolve => super::resolving::step_of(state, vm, prepared.keep)?,
-    })
-}
-
-fn no_replica(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of VM {vm}"))
-        .field("vm")
-        .remedy("run the command in the replica's cluster")
-}
-
 /// A plan with nothing in it yet.
-fn blank(state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
+fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
     let plan = FailoverPlan {
         uuid: vm,
-        name: committed_names(state).get(&vm).cloned().unwrap_or_default(),
+        name: state.vm(vm).spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
         action: request.action,
         point: None,
         taken_at: None,
@@ -204,14 +151,14 @@ fn blank(state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    let (chosen, loss, keep) = (None, Loss::default(), request.keep);
-    Prepared { plan, blockers: Vec::new(), chosen, loss, if_died: None, to_prove: None, keep, decided: None }
+    let choice = Choice::new(PromotionId(control.node.outside.random.u128()), request.keep, request.force);
+    Prepared { plan, blockers: Vec::new(), chosen: None, choice, to_prove: None }
 }
 
 /// Looks at everything that a verb depends on.
 async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
     let state = control.node.state();
-    let mut prepared = blank(&state, vm, request);
+    let mut prepared = blank(control, &state, vm, request);
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
         let remedy = "give --point only for a test or an unplanned failover";
@@ -224,7 +171,7 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         FailoverAction::Planned => {
             let Prepared { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
-            planned::prepare_there(&control.node, &state, vm, plan, blockers).await;
+            planned::prepare_there(control, &state, vm, plan, blockers).await;
             if request.dry_run && blockers.is_empty() {
                 plan.warnings.extend(rehearsal::there(&control.node, &state, vm).await);
             }
@@ -232,14 +179,12 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         FailoverAction::Reverse => {
             super::resolving::prepare_reverse(control, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
-        FailoverAction::Resolve if state.unknown_rights.contains(&vm) && !state.rivals.contains(&vm) => {
-            match super::rights::prepare(control, &state, vm, request.keep, &mut prepared.plan).await {
-                Ok(step) => prepared.decided = Some(step),
-                Err(refusal) => prepared.blockers.push(refusal),
-            }
+        FailoverAction::Resolve if verb::resolves_the_right(&state.vm(vm)) => {
+            super::rights::prepare(control, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
-            super::resolving::prepare(&state, vm, request.keep, &mut prepared.plan, &mut prepared.blockers);
+            let blocked = super::resolving::prepare(control, &state, vm, request, &mut prepared.plan).await;
+            prepared.blockers.extend(blocked.err());
         }
         FailoverAction::Discard => {
             let gone = super::discarding::prepare(control, vm, request.branch.as_deref(), &mut prepared.plan);
@@ -247,22 +192,19 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
         }
         FailoverAction::StopTest => {
             prepared.plan.steps.push("stop the test's VM, and remove it and its images".to_owned());
-            if !state.tests.contains(&vm) {
-                prepared.blockers.push(nothing(vm));
-            }
         }
         FailoverAction::Complete => {
             prepared.plan.steps.push("remove every other recovery point of the replica".to_owned());
-            if !state.promotions.contains(&vm) {
-                prepared.blockers.push(nothing(vm));
-            }
         }
         FailoverAction::Cancel => {
-            match super::cancelling::prepare(control, &state, vm, request.force, &mut prepared.plan).await {
-                Ok(step) => prepared.decided = Some(step),
-                Err(refusal) => prepared.blockers.push(refusal),
-            }
+            let blocked = super::cancelling::prepare(control, &state, vm, request.force, &mut prepared.plan).await;
+            prepared.blockers.extend(blocked.err());
         }
+    }
+    // Last, so that the blockers above keep their codes: whatever else the commit would refuse.
+    if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
+        let step = verb::step(&state.vm(vm), request.action, &prepared.choice);
+        prepared.blockers.extend(step.and_then(|step| state.check(vm, &step)).err());
     }
     prepared
 }
@@ -304,15 +246,17 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
     }
     if request.action == FailoverAction::Unplanned {
         primary::ask(control, state, replica, request.force, prepared).await;
+        prepared.choice.if_died.take_if(|_| state.level < Level(4));
     }
 }
 
 fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
-    prepared.loss = loss(points, point, control.node.outside.clock.wall().0);
+    prepared.choice.loss = loss(points, point, control.node.outside.clock.wall().0);
     prepared.plan.point = Some(point.sequence);
     prepared.plan.taken_at = Some(point.taken_at.into());
-    prepared.plan.loss_seconds = Some(prepared.loss.millis.div_ceil(1000));
-    prepared.plan.loss_bytes = Some(prepared.loss.bytes);
+    prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));
+    prepared.plan.loss_bytes = Some(prepared.choice.loss.bytes);
+    prepared.choice.point = Some(PointName { sequence: point.sequence, root: point.root });
     prepared.chosen = Some(point.clone());
 }
 
@@ -369,14 +313,14 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =
         |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
-    if state.promotions.contains(&vm) {
+    if state.vm(vm).is_failed_over() {
         return refuse(
             "failed_over",
             format!("{name} is already failed over"),
             "`landfall failover status VM` shows its failover",
         );
     }
-    if action == FailoverAction::Test && state.tests.contains(&vm) {
+    if action == FailoverAction::Test && state.vm(vm).test.is_some() {
         let remedy = "end it first: `landfall failover test VM --stop`";
         return refuse("test_running", format!("a test failover of {name} is already running"), remedy);
     }

@@ -11,7 +11,9 @@ use crate::decide::failover::obstacles;
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::notes;
+use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
+use crate::vms::status::reports::if_down;
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_vm::instant::Note;
 use landfall_vm::naming;
@@ -36,17 +38,17 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         "commit here that this cluster gives up the right to run it".to_owned(),
         format!("{} commits that it takes this right, and starts the VM", primary.to),
     ];
-    if state.departures.contains(&vm) {
+    if state.vm(vm).departure.is_some() {
         let message = format!("{} already has a planned failover", primary.vm.name);
         let refusal = Refusal::new(Class::Refused, "failing_over", message).field("vm");
         blockers.push(refusal.remedy("`landfall failover status VM` shows how far it is"));
     }
-    if primary.stopped.is_some() || primary.sender.is_none() || !primary.rivals.is_empty() {
+    if !state.vm(vm).is_sent() {
         let message = format!("{} is not being replicated now", primary.vm.name);
         let refusal = Refusal::new(Class::Refused, "not_replicating", message).field("vm");
         blockers.push(refusal.remedy("`landfall vm show VM` shows the reasons"));
     }
-    if let Some(rival) = state.rivals.get(&vm) {
+    if let Some(rival) = state.vm(vm).rival {
         let message = format!("{} runs a branch of {}", rival.from, primary.vm.name);
         let refusal = Refusal::new(Class::Refused, "branched", message).field("vm");
         blockers.push(
@@ -57,15 +59,16 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
 
 /// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
 pub(crate) async fn prepare_there(
-    node: &Node,
+    control: &Parts,
     state: &State,
     vm: VmId,
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let Some(primary) = state.primaries.get(&vm).filter(|_| !state.departures.contains(&vm)) else { return };
+    let node = &control.node;
+    let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
     if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
-        let remedy = crate::decide::night::remedy(state, vm).unwrap_or_default();
+        let remedy = if_down(control, vm).await.unwrap_or_default();
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }

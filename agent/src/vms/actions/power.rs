@@ -10,17 +10,19 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
-use crate::decide::night;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
+use crate::vms::parts::Parts;
 use crate::vms::status::census::{of_node, resolve};
+use crate::vms::status::reports::if_down;
 
 /// How long another node may take: as long as its VM service, and a little.
 const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
 /// Starts or stops a VM on the node that has it.
-pub(crate) async fn set(node: &Node, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+pub(crate) async fn set(control: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+    let node = &control.node;
     let (id, state) = (resolve(node, vm).await?, node.state());
     let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
         Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
@@ -37,8 +39,8 @@ pub(crate) async fn set(node: &Node, vm: &VmSelector, on: bool) -> Result<Vec<Vm
     };
     match places.as_slice() {
         [(member, local)] => Ok(vec![set_at(node, member, local, on).await?]),
-        [] if state.replicas.contains(&id) && !state.promotions.contains(&id) => {
-            refused("vm_is_replica", "is a replica in this cluster", night::remedy(&state, id).unwrap_or_default())
+        [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
+            refused("vm_is_replica", "is a replica in this cluster", if_down(control, id).await.unwrap_or_default())
         }
         [] => refused("no_node", "is on no node that answers", "`landfall node list` shows which is down".to_owned()),
         several => {

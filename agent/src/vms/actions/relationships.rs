@@ -160,7 +160,7 @@ async fn begun(control: &Parts, vm: VmId) {
     loop {
         let state = control.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return };
-        if primary_status(control, &state, primary).await.1.is_some() {
+        if primary_status(control, &state, primary, false).await.1.is_some() {
             return;
         }
         sleep(CHECK_INTERVAL).await;
@@ -172,7 +172,7 @@ async fn first_point(control: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(),
     loop {
         let state = control.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
-        let (status, sender) = primary_status(control, &state, primary).await;
+        let (status, sender) = primary_status(control, &state, primary, false).await;
         if sender.is_some_and(|sender| sender.acknowledged.is_some()) {
             return Ok(());
         }

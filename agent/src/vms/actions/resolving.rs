@@ -5,12 +5,13 @@ use landfall_proto::model::{FailoverStep, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::decide::verb::no_choice;
 use crate::failover::ask_to_keep;
 use crate::node::peers;
 use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
-use landfall_api::shapes::failover::FailoverPlan;
+use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 
 fn nothing(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, "no_failover", format!("VM {vm} is not failed over to this cluster"))
@@ -29,7 +30,7 @@ pub(crate) async fn prepare_reverse(
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
         return blockers.push(nothing(vm));
     };
     plan.node = Some(name(state, promotion.holder));
@@ -71,18 +72,15 @@ pub(crate) async fn prepare_reverse(
 }
 
 /// What choosing a branch would do.
-pub(crate) fn prepare(
+pub(crate) async fn prepare(
+    control: &Parts,
     state: &State,
     vm: VmId,
-    keep: Option<Side>,
+    request: &FailoverRequest,
     plan: &mut FailoverPlan,
-    blockers: &mut Vec<Refusal>,
-) {
-    let Some(keep) = keep else {
-        return blockers.push(Refusal::invalid("keep", "", "choose the branch to keep: `here` or `there`"));
-    };
-    let steps: &[&str] = match (state.rivals.get(&vm), state.promotions.get(&vm).filter(|found| found.order.is_none()))
-    {
+) -> Result<(), Refusal> {
+    let keep = request.keep.ok_or_else(no_choice)?;
+    let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|found| found.order.is_none())) {
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
             match keep {
@@ -90,21 +88,20 @@ pub(crate) fn prepare(
                     "the other cluster stops its VM, and keeps what it wrote as a branch beside the replica",
                     "both sides are compared, and replication continues from here",
                 ],
-                Side::There => &[
-                    "stop the VM here and prevent its start; its disks are kept",
-                    "`landfall failover complete` and `landfall failover reverse`, run in the other cluster, then \
-                     make a replica of it",
-                ],
+                Side::There => &["stop the VM here and prevent its start; its disks are kept"],
             }
         }
         (None, Some(promotion)) => {
             plan.point = Some(promotion.point.sequence);
             plan.node = Some(name(state, promotion.holder));
+            if request.dry_run && keep == Side::Here {
+                // The other site must answer, and must not have chosen its own branch.
+                let blockers = ask_to_keep(&control.node, state, vm, promotion, true).await?;
+                let stops = |one: &Refusal| matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary");
+                blockers.into_iter().find(stops).map_or(Ok(()), Err)?;
+            }
             match keep {
-                Side::Here => &[
-                    "the other cluster stops its VM and prevents its start; its disks are kept",
-                    "`landfall failover complete` and `landfall failover reverse`, run here, then make a replica of it",
-                ],
+                Side::Here => &["the other cluster stops its VM and prevents its start; its disks are kept"],
                 Side::There => &[
                     "stop the VM here, and keep what it wrote as a branch beside the replica",
                     "replication continues from the other cluster",
@@ -114,31 +111,17 @@ pub(crate) fn prepare(
         (None, None) => {
             let message = format!("VM {vm} has only one branch, as far as this cluster knows");
             let refusal = Refusal::new(Class::NotFound, "no_branch", message).field("vm");
-            return blockers
-                .push(refusal.remedy("run `landfall failover status VM` in each cluster to see its branches"));
+            return Err(refusal.remedy("run `landfall failover status VM` in each cluster to see its branches"));
         }
     };
     plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
-}
-
-/// The command that choosing a branch commits here.
-pub(crate) fn step_of(state: &State, vm: VmId, keep: Option<Side>) -> Result<FailoverStep, Refusal> {
-    let keep = keep.ok_or_else(|| Refusal::invalid("keep", "", "choose the branch to keep: `here` or `there`"))?;
-    if let Some(rival) = state.rivals.get(&vm) {
-        return Ok(FailoverStep::Resolve { id: rival.id, keep });
-    }
-    let promotion = state.promotions.get(&vm).ok_or_else(|| nothing(vm))?;
-    Ok(match keep {
-        Side::There => FailoverStep::Abandon { id: promotion.id, decided_there: false },
-        // The other cluster has given way: nothing changes here.
-        Side::Here => FailoverStep::Start { id: promotion.id },
-    })
+    Ok(())
 }
 
 /// What ends the replication of a VM that is failed over to this cluster for good: `None` where it is not. Refused
 /// while the other cluster answers that it has the VM, too: then there is a better way.
 pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
-    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
         return Ok(None);
     };
     if promotion.state != PromotionState::Completed {
@@ -157,10 +140,7 @@ pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Resul
 
 /// Where this cluster runs the branch that is kept: the other one decides so, by commit.
 pub(crate) async fn ask_to_give_up(control: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
-    if state.rivals.contains(&vm) {
-        return Ok(());
-    }
-    let (Some(promotion), Some(replica)) = (state.promotions.get(&vm), state.replicas.get(&vm)) else { return Ok(()) };
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 

@@ -1,26 +1,19 @@
 //! `failover resolve` of a VM of which this cluster does not know whether it may run it, since it was recovered.
 
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{FailoverStep, PointName, Right, Side};
+use landfall_proto::model::{PointName, Right, Side};
 use landfall_store::State;
 
+use crate::decide::verb::Choice;
 use crate::failover::rights;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest};
 use landfall_api::shapes::failover::FailoverPlan;
 
-/// Fills in what a decision would do; the step that carries it out, where there is one.
-pub(crate) async fn prepare(
-    control: &Parts,
-    state: &State,
-    vm: VmId,
-    keep: Option<Side>,
-    plan: &mut FailoverPlan,
-) -> Result<FailoverStep, Refusal> {
-    let keep =
-        keep.ok_or_else(|| Refusal::invalid("keep", "", "choose the cluster that may run it: `here` or `there`"))?;
+/// Fills in what a decision would do, and what its step needs.
+pub(crate) async fn prepare(control: &Parts, state: &State, vm: VmId, choice: &mut Choice, plan: &mut FailoverPlan) {
+    let Some(keep) = choice.keep else { return };
     let right = match rights::ask(&control.node, state, vm, false).await {
         Ok(right) => right,
         Err(refusal) => {
@@ -28,32 +21,26 @@ pub(crate) async fn prepare(
             Right::Unknown
         }
     };
-    let begin = begin_with(control, state, vm, plan).await;
+    (choice.right, choice.point) = (right, begin_with(control, state, vm, plan).await);
     plan.steps = steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
-    if state.unknown_rights.get(&vm).is_some_and(|mark| mark.lost_run) && keep == Side::Here {
+    if state.vm(vm).unknown_right.is_some_and(|mark| mark.lost_run) && keep == Side::Here {
         plan.warnings.push("make sure that the node that ran it is off: the VM may still run there".to_owned());
     }
-    Ok(FailoverStep::Decide { keep, right, begin })
 }
 
 /// The newest point of a replica here.
-async fn begin_with(
-    control: &Parts,
-    state: &State,
-    vm: VmId,
-    plan: &mut FailoverPlan,
-) -> Option<(landfall_proto::id::Epoch, PointName)> {
+async fn begin_with(control: &Parts, state: &State, vm: VmId, plan: &mut FailoverPlan) -> Option<PointName> {
     let replica = state.replicas.get(&vm)?;
     plan.node = Some(name(state, replica.holder));
     let holder = release::holder_of(control, state, replica).await.ok()?;
     let point = newest(&holder.points)?;
     plan.point = Some(point.sequence);
     plan.taken_at = Some(point.taken_at.into());
-    Some((replica.epoch, PointName { sequence: point.sequence, root: point.root }))
+    Some(PointName { sequence: point.sequence, root: point.root })
 }
 
 fn steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
-    let (primary, runs) = (state.primaries.contains(&vm), state.promotions.contains(&vm));
+    let (primary, runs) = (state.primaries.contains(&vm), state.vm(vm).is_failed_over());
     match (keep, primary, runs) {
         (Side::Here, true, _) => vec![
             "the VM may be started here again",

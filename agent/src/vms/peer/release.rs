@@ -13,6 +13,7 @@ use crate::node::question;
 use crate::node::vm_list;
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
+use landfall_api::shapes::words::Step;
 use landfall_vm::service::MISSING_AT_REPLICA;
 
 /// How long another node of this cluster may take to say what it has: less than the asking peer waits.
@@ -130,13 +131,13 @@ pub async fn run_figures(
 pub async fn obstacle(control: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
     let fault = run_figures(control, state, replica.holder, vm).await.ok()??.fault;
-    fault.filter(|fault| !state.tests.contains(&vm) || fault.code == MISSING_AT_REPLICA)
+    fault.filter(|fault| state.vm(vm).test.is_none() || fault.code == MISSING_AT_REPLICA)
 }
 
 /// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.
 async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
-    let Some(promotion) = state.promotions.get(&vm) else {
+    let Some(promotion) = state.vm(vm).promotion else {
         return obstacle(control, state, replica)
             .await
             .map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
@@ -146,7 +147,7 @@ async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> Cont
     };
     match not_running(replica, promotion, &figures) {
         Some(refusal) => ControlAnswer::Refused(refusal),
-        None => ControlAnswer::Runs(Some(figures.step == "running")),
+        None => ControlAnswer::Runs(Some(Step::of(&figures.step) == Some(Step::Running))),
     }
 }
 
@@ -160,7 +161,7 @@ pub async fn runs(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let Some(primary) = state.primaries.get(&vm).filter(|primary| primary.to == *from) else {
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
-    if state.departures.get(&vm).is_some_and(|departure| departure.state.released().is_some()) {
+    if state.vm(vm).is_released() {
         return ControlAnswer::Runs(Some(false));
     }
     let listed = match primary.sender {

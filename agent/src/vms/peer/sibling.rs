@@ -115,7 +115,7 @@ pub async fn branch(
     point: PointName,
 ) -> ControlAnswer {
     let state = control.node.state();
-    if state.rivals.get(&vm).is_some_and(|known| known.id == id) {
+    if state.vm(vm).rival.is_some_and(|known| known.id == id) {
         return ControlAnswer::Done;
     }
     let Some(primary) = state.primaries.get(&vm) else {
@@ -137,7 +137,7 @@ pub async fn branch(
 pub fn branch_of(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = control.node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
-    let promotion = replica.and_then(|_| state.promotions.get(&vm)).filter(|promotion| stands(promotion));
+    let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| stands(promotion));
     ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
 }
 
@@ -165,7 +165,7 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
         let stands = state.primaries.contains(&vm) || (look && state.lineage(vm) == Some(id));
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }
-    match state.promotions.get(&vm).filter(|_| !state.is_over(vm, id)) {
+    match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,
@@ -175,7 +175,7 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
 /// `from` runs the branch that is kept: this cluster's gives way.
 pub async fn give_up(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
     let state = control.node.state();
-    let named = state.rivals.get(&vm).is_some_and(|rival| rival.id == id && rival.from == *from);
+    let named = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
     if !named {
         return ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string()));
     }

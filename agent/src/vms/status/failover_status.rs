@@ -5,42 +5,46 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{Point, RunFigures};
-use landfall_proto::model::{DepartureState, FailoverKind, PromotionState, Replica, Rival};
+use landfall_proto::model::{FailoverKind, Replica, Rival};
 use landfall_store::State;
 
-use super::census::{self, committed_names, name, resolve};
+use super::census::{self, name, resolve};
+use crate::decide::view;
 use crate::failover::test_vm;
 use crate::node::vm_list;
 use crate::vms::actions::cancelling::back_or_gone;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWord};
+use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::VmSelector;
+use landfall_store::state::VmRecord;
 
 /// How long a node may take to say what it does.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// The step of a VM of which this cluster does not know whether it may run it.
-const UNKNOWN: &str = "unknown";
-
-/// Steps that are committed as they are: what a node does says nothing more of them.
-const FINAL: [&str; 9] =
-    [UNKNOWN, "completed", "departed", "recalling", "released", "reversing", "returning", "branched", "yielded"];
-
 /// How far the failover of a VM is.
 pub async fn status(control: &Parts, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
     let id = resolve(&control.node, vm).await?;
-    Ok(status_of(control, id).await)
+    Ok(with_next_step(control, id).await)
+}
+
+/// As [`status_of`], with the VM's phase and next step.
+pub(crate) async fn with_next_step(control: &Parts, vm: VmId) -> FailoverStatus {
+    let (status, shown) = tokio::join!(status_of(control, vm), super::of_replicated(control, vm, false));
+    let (phase, next) = shown.map_or((Some(Phase::Unprotected), None), |shown| (shown.phase, shown.next));
+    FailoverStatus { phase, next, ..status }
 }
 
 pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
     let state = control.node.state();
+    let record = state.vm(vm);
     let mut status = FailoverStatus {
         uuid: vm,
-        name: committed_names(&state).get(&vm).cloned().unwrap_or_default(),
+        name: record.spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
         kind: None,
-        step: "none".to_owned(),
-        right_to_run: state.may_run(vm),
+        step: view::step(&record, None).to_owned(),
+        right_to_run: record.may_run(),
         promotion: None,
         point: None,
         point_verified_at: None,
@@ -50,31 +54,27 @@ pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
         loss_bytes: None,
         node: None,
         run_vm: None,
-        parent: state.lineage(vm).map(|id| id.to_string()),
-        branch: state.rivals.get(&vm).map(branch),
+        parent: record.lineage.map(|id| id.to_string()),
+        branch: record.rival.map(branch),
         branches: Vec::new(),
-        test: state.tests.contains(&vm),
+        test: record.test.is_some(),
         fault: None,
+        phase: None,
+        next: None,
     };
-    let at = describe(&state, &mut status);
+    let at = describe(&state, &record, &mut status);
     let copy_at = async |member| census::figures(control, member, vm).await.and_then(|figures| figures.holder);
-    let receiver = state.replicas.get(&vm).map(Replica::receiver);
+    let receiver = record.replica.map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,
         None => None,
     };
     status.branches = copy.iter().flat_map(|copy| &copy.branches).map(ToString::to_string).collect();
-    if state.is_right_unknown(vm) {
-        UNKNOWN.clone_into(&mut status.step);
-    }
     let Some(member) = at else { return status };
     status.node = Some(name(&state, member));
     match figures(control, &state, member, vm).await {
         Ok(Some(figures)) => {
-            let final_word = FINAL.contains(&status.step.as_str());
-            if !final_word && !figures.step.is_empty() {
-                status.step = figures.step;
-            }
+            status.step = view::step(&record, Some(&figures)).to_owned();
             status.fault = figures.fault.map(Into::into);
         }
         Ok(None) => {}
@@ -91,10 +91,9 @@ pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
 }
 
 /// Says what is committed of a failover, and returns the node whose part it is.
-fn describe(state: &State, status: &mut FailoverStatus) -> Option<MemberId> {
-    let vm = status.uuid;
-    let mut at = None;
-    if let Some(promotion) = state.promotions.get(&vm) {
+fn describe(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
+    let sender = vm.primary.and_then(|primary| primary.sender);
+    if let Some(promotion) = vm.promotion {
         status.kind = Some(match promotion.kind {
             FailoverKind::Planned => FailoverWord::Planned,
             FailoverKind::Unplanned => FailoverWord::Unplanned,
@@ -104,51 +103,33 @@ fn describe(state: &State, status: &mut FailoverStatus) -> Option<MemberId> {
         status.point = Some(promotion.point.sequence);
         status.started_at = Some(promotion.started_at.into());
         status.loss_seconds = Some(promotion.loss.millis.div_ceil(1000));
-        status.loss_if_died = state.losses_if_died.get(&vm).map(|loss| (*loss).into());
+        status.loss_if_died = state.losses_if_died.get(&vm.id).map(|loss| (*loss).into());
         status.loss_bytes = Some(promotion.loss.bytes);
-        status.run_vm = Some(vm);
-        status.step = match promotion.state {
-            PromotionState::Running => "preparing",
-            PromotionState::Withdrawing => "stopping",
-            PromotionState::Completed => "completed",
-            PromotionState::Reversing => "reversing",
-            PromotionState::Abandoning => "abandoning",
-        }
-        .to_owned();
-        at = Some(promotion.holder);
-    } else if let Some(departure) = state.departures.get(&vm) {
+        status.run_vm = Some(vm.id);
+        Some(promotion.holder)
+    } else if let Some(departure) = vm.departure {
         status.kind = Some(FailoverWord::Planned);
         status.promotion = Some(departure.id.to_string());
         status.point = departure.state.released().map(|point| point.sequence);
         status.started_at = Some(departure.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
-        status.step = match departure.state {
-            DepartureState::Preparing => "stopping",
-            DepartureState::Released(_) => "released",
-            DepartureState::Recalling(_) => "recalling",
-            DepartureState::Departed(_) => "departed",
-        }
-        .to_owned();
-        at = state.primaries.get(&vm).and_then(|primary| primary.sender);
-    } else if let Some(rival) = state.rivals.get(&vm) {
+        sender
+    } else if vm.rival.is_some() {
         status.kind = Some(FailoverWord::Unplanned);
-        if rival.yielded { "yielded" } else { "branched" }.clone_into(&mut status.step);
-        at = state.primaries.get(&vm).and_then(|primary| primary.sender);
-    } else if let Some(back) = state.returns.get(&vm) {
+        sender
+    } else if let Some(back) = vm.returning {
         status.promotion = Some(back.id.to_string());
-        "returning".clone_into(&mut status.step);
-        at = state.replicas.get(&vm).map(|replica| replica.holder);
-    } else if let Some(test) = state.tests.get(&vm) {
+        vm.replica.map(|replica| replica.holder)
+    } else {
+        let test = vm.test?;
         status.kind = Some(FailoverWord::Test);
         status.promotion = Some(test.id.to_string());
         status.point = Some(test.point.sequence);
         status.started_at = Some(test.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
-        "preparing".clone_into(&mut status.step);
         status.run_vm = Some(test_vm(test.id));
-        at = Some(test.node);
+        Some(test.node)
     }
-    at
 }
 
 fn branch(rival: &Rival) -> FailoverBranch {
@@ -165,7 +146,7 @@ fn branch(rival: &Rival) -> FailoverBranch {
 async fn figures(control: &Parts, state: &State, member: MemberId, vm: VmId) -> Result<Option<RunFigures>, Refusal> {
     release::run_figures(control, state, member, vm).await.map_err(|silent| {
         let node = name(state, member);
-        let remedy = match state.promotions.contains(&vm) {
+        let remedy = match state.vm(vm).is_failed_over() {
             true => back_or_gone(&node, vm),
             false => format!("start {node} again"),
         };

@@ -1,41 +1,46 @@
 //! `vm list` and `vm show`: what is replicated, how it stands and how well it is.
 
 pub(crate) mod census;
-pub(crate) mod failed_over;
 pub(crate) mod failover_status;
 pub(crate) mod notes;
 pub(crate) mod places;
+pub(crate) mod reports;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
-use landfall_proto::id::{Fqdn, NodeName};
-use landfall_proto::message::control::{HolderFigures, LocalVm, Point, PointState, SenderFigures};
-use landfall_proto::model::{DepartureState, Primary, Replica, VmSpec};
+use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
+use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 
 use self::census::{census, figures, figures_of_copies, name, newest, resolve};
 
-use crate::decide::health::{self, ReplicaReports, Verdict};
+use crate::decide::health::{self, ReplicaReports};
+use crate::decide::next_step::{Observed, next_step};
 use crate::decide::points::{recoverable, recoverable_rpo, with_read_back};
 use crate::decide::silence;
-use crate::decide::{failover, night};
+use crate::decide::view::{View, view};
+use crate::failover::test_vm;
+use crate::node::vm_side::TEST_VM;
 use crate::vms::parts::Parts;
-use crate::vms::peer::release::run_figures;
-use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
+use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::vm::{
+    DiskStatus, Health, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus,
+};
 use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
 pub async fn list(control: &Parts) -> Vec<VmStatus> {
     let node = &control.node;
     let state = node.state();
-    let primaries = join_all(state.primaries.values().map(|primary| primary_status(control, &state, primary)));
-    let replicas = join_all(state.replicas.values().map(|replica| replica_status(control, &state, replica)));
+    let primaries = join_all(state.primaries.values().map(|primary| primary_status(control, &state, primary, false)));
+    let replicas = join_all(state.replicas.values().map(|replica| replica_status(control, &state, replica, false)));
     let (primaries, replicas, census) = tokio::join!(primaries, replicas, census(node));
     let idle = census
         .local
         .into_iter()
         .filter(|(id, _)| !state.primaries.contains(id) && !state.replicas.contains(id))
-        .map(|(_, (host, vm))| not_replicated(&host, &vm));
+        .map(|(_, (host, vm))| not_replicated(&state, &host, &vm));
     let mut all: Vec<VmStatus> = primaries
         .into_iter()
         .map(|(status, _)| status)
@@ -46,9 +51,24 @@ pub async fn list(control: &Parts) -> Vec<VmStatus> {
     all
 }
 
-fn not_replicated(host: &NodeName, vm: &LocalVm) -> VmStatus {
-    let verdict = health::of_idle(vm.vm.id, vm.fault.as_ref());
-    VmStatus { primary_host: Some(host.to_string()), ..blank(&vm.vm, VmRole::Primary, verdict) }
+fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
+    let (id, fault) = (vm.vm.id, vm.fault.as_ref());
+    let is_test = fault.is_some_and(|fault| fault.code == TEST_VM)
+        || state.failovers().filter_map(|one| one.test).any(|test| test_vm(test.id) == id);
+    let (role, phase) = if is_test { (VmRole::Test, Phase::Test) } else { (VmRole::Primary, Phase::Unprotected) };
+    let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| fault.is_none() && !is_test);
+    let view = View { verdict: health::of_idle(id, fault), phase, next };
+    VmStatus { primary_host: Some(host.to_string()), ..blank(&vm.vm, role, view) }
+}
+
+/// One VM, if it is replicated. `is_down`: an operator takes it for down, whatever the nodes report.
+pub(crate) async fn of_replicated(control: &Parts, vm: VmId, is_down: bool) -> Option<VmStatus> {
+    let state = control.node.state();
+    let record = state.vm(vm);
+    match record.primary {
+        Some(primary) => Some(primary_status(control, &state, primary, is_down).await.0),
+        None => Some(replica_status(control, &state, record.replica?, is_down).await.0),
+    }
 }
 
 /// The node that receives a VM of this cluster, with its data address.
@@ -58,7 +78,7 @@ fn receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option<String> 
     Some(format!("{node} ({})", member.data))
 }
 
-fn blank(vm: &VmSpec, role: VmRole, verdict: Verdict) -> VmStatus {
+fn blank(vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
     VmStatus {
         uuid: vm.id,
         name: vm.name.to_string(),
@@ -86,6 +106,8 @@ fn blank(vm: &VmSpec, role: VmRole, verdict: Verdict) -> VmStatus {
         last_verified_at: None,
         loss_if_died: None,
         read_back_at: None,
+        phase: Some(phase),
+        next,
     }
 }
 
@@ -93,24 +115,18 @@ pub(crate) async fn primary_status(
     control: &Parts,
     state: &State,
     primary: &Primary,
+    is_down: bool,
 ) -> (VmStatus, Option<SenderFigures>) {
-    let sender = match primary.sender {
-        Some(member) => figures(control, member, primary.vm.id).await.and_then(|figures| figures.sender),
-        None => None,
-    };
+    let vm = state.vm(primary.vm.id);
+    let sender = async { figures(control, primary.sender?, vm.id).await?.sender };
+    let (sender, mut reports) = tokio::join!(sender, reports::of(control, state, &vm));
     let now = control.node.outside.clock.wall();
     let receiver = sender.as_ref().and_then(|sender| receiver(state, &primary.to, sender));
     let names = |member| name(state, member);
     let verdict = health::of_primary(primary, sender.as_ref(), receiver.as_deref(), names, now);
-    let verdict = failover::at_primary(primary.vm.id, state.departures.get(&primary.vm.id), verdict);
-    let gone = state.departures.get(&primary.vm.id).filter(|gone| matches!(gone.state, DepartureState::Departed(_)));
-    let fault = match (gone, primary.sender) {
-        (Some(_), Some(member)) => run_figures(control, state, member, primary.vm.id).await.ok().flatten(),
-        _ => None,
-    };
-    let verdict = failover::at_standstill(primary.vm.id, fault.and_then(|figures| figures.fault), verdict);
-    let verdict = failover::at_branch(primary.vm.id, state.rivals.get(&primary.vm.id), verdict);
-    let verdict = failover::at_unknown(primary.vm.id, state.unknown_rights.get(&primary.vm.id), verdict);
+    let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
+    reports.seen.is_copying = sender.as_ref().is_some_and(is_copying) && verdict.health < Health::Critical;
+    reports.seen.may_be_down = is_down;
     let newest = sender.as_ref().and_then(|sender| sender.acknowledged.clone());
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
@@ -134,43 +150,43 @@ pub(crate) async fn primary_status(
             frozen_micros: sender.reading.0.frozen_micros,
             pending_bytes: sender.in_flight.map_or(0, |flight| flight.bytes),
         }),
-        ..blank(&primary.vm, VmRole::Primary, night::at_primary(state, primary.vm.id, verdict))
+        ..blank(&primary.vm, VmRole::Primary, view(state, &vm, &reports, verdict))
     };
     (status, sender)
 }
 
-async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (VmStatus, Option<HolderFigures>) {
-    let asked = figures(control, replica.receiver(), replica.vm.id);
-    let (holder, copies, run) =
-        tokio::join!(asked, figures_of_copies(control, replica), failed_over::run(control, state, replica.vm.id));
+async fn replica_status(
+    control: &Parts,
+    state: &State,
+    replica: &Replica,
+    is_down: bool,
+) -> (VmStatus, Option<HolderFigures>) {
+    let vm = state.vm(replica.vm.id);
+    let asked = figures(control, replica.receiver(), vm.id);
+    let (holder, copies, mut reports) =
+        tokio::join!(asked, figures_of_copies(control, replica), reports::of(control, state, &vm));
     let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
     let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
     let holder = holder.and_then(|figures| figures.holder);
     let now = control.node.outside.clock.wall();
-    // One that is failed over is the VM, and gets no further copies.
-    let promoted = state.promotions.contains(&replica.vm.id);
-    let possible = if promoted { 0 } else { possible_copies(state) };
     let copies =
         copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
-    let reports = ReplicaReports { holder, copies, possible };
-    let verdict = health::of_replica(replica, &reports, now);
-    let holder = reports.holder;
-    // Of a replication that is stopped nothing else is said.
-    let silent = holder.is_none() && replica.stopped.is_none();
-    let verdict = failover::at_replica(replica.vm.id, state.promotions.get(&replica.vm.id), silent, verdict);
-    let verdict = health::of_failed_over(replica.vm.id, run.as_ref(), verdict);
+    let nodes = ReplicaReports { holder, copies, possible: possible_copies(state) };
+    let (verdict, holder) = (health::of_replica(replica, &nodes, now), nodes.holder);
     let settings = state.resolved_settings();
-    let verdict = match read_back_at.filter(|_| !promoted && settings.scrub_rate.is_some()) {
-        Some(at) => with_read_back(replica.vm.id, at, now, settings.scrub_interval, verdict),
+    let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
+        Some(at) => with_read_back(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
-    let verdict = failover::at_unknown(replica.vm.id, state.unknown_rights.get(&replica.vm.id), verdict);
-    let lost = holder.as_ref().and_then(|holder| recoverable_rpo(&holder.points, now));
-    let silent = control.watch.silent_since(&replica.primary).filter(|_| !promoted);
-    let if_died = holder.as_ref().and_then(|holder| recoverable(&holder.points)).zip(silent);
+    let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
+    let lost = recoverable_rpo(points, now);
+    let if_died = recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
-    let verdict = night::at_replica(state, replica, silent, lost.map(|age| (age, if_died)), verdict);
-    let newest = holder.as_ref().and_then(|holder| newest(&holder.points)).cloned();
+    let newest = newest(points);
+    // A reversal has made the replica, and this point of disks that were off since before that.
+    let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
+    reports.seen.old_disks = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
+    (reports.seen.may_be_down, reports.lost) = (is_down, lost.map(|age| (age, if_died)));
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
         connection_point: Some(replica.primary.clone()),
@@ -194,7 +210,7 @@ async fn replica_status(control: &Parts, state: &State, replica: &Replica) -> (V
             .filter_map(|point| point.verified_at)
             .max()
             .map(Into::into),
-        ..blank(&replica.vm, VmRole::Replica, verdict)
+        ..blank(&replica.vm, VmRole::Replica, view(state, &vm, &reports, verdict))
     };
     (status, holder)
 }
@@ -212,7 +228,7 @@ async fn described(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
     let state = node.state();
     let id = resolve(node, vm).await?;
     if let Some(primary) = state.primaries.get(&id) {
-        let (status, sender) = primary_status(control, &state, primary).await;
+        let (status, sender) = primary_status(control, &state, primary, false).await;
         let running = census(node).await.local.get(&id).map(|(_, vm)| vm.running);
         return Ok(VmDetail {
             vm_state: running.map(|running| if running { VmState::Running } else { VmState::Stopped }),
@@ -250,9 +266,9 @@ async fn described(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
         });
     }
     if let Some(replica) = state.replicas.get(&id) {
-        let (status, holder) = replica_status(control, &state, replica).await;
-        let promoted = state.promotions.contains(&id);
-        let running = promoted && census(node).await.local.get(&id).is_some_and(|(_, vm)| vm.running);
+        let (status, holder) = replica_status(control, &state, replica, false).await;
+        let running =
+            state.vm(id).is_failed_over() && census(node).await.local.get(&id).is_some_and(|(_, vm)| vm.running);
         return Ok(VmDetail {
             vm_state: Some(if running { VmState::Running } else { VmState::Stopped }),
             frequency_seconds: Some(replica.frequency),
@@ -274,7 +290,7 @@ async fn described(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
     Ok(VmDetail {
         vm_state: Some(if vm.running { VmState::Running } else { VmState::Stopped }),
         fault: vm.fault.clone().map(Into::into),
-        ..detail(&vm.vm, not_replicated(host, vm))
+        ..detail(&vm.vm, not_replicated(&state, host, vm))
     })
 }
 

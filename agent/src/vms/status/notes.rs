@@ -61,10 +61,7 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
 
 /// What would refuse the planned failover of each VM that is sent from here.
 async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
-    let at_rest = |primary: &&Primary| {
-        let vm = &primary.vm.id;
-        primary.stopped.is_none() && !state.departures.contains(vm) && !state.rivals.contains(vm)
-    };
+    let at_rest = |primary: &&Primary| primary.stopped.is_none() && !state.vm(primary.vm.id).is_leaving_or_branched();
     let asked = state.primaries.values().filter(at_rest).map(|primary| async move {
         let Ok(There::Kept(refusal)) = tokio::time::timeout(DEADLINE, ask_there(node, state, primary)).await else {
             return None;

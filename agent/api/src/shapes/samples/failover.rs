@@ -29,6 +29,16 @@ pub fn failover_status() -> FailoverStatus {
         branches: vec!["0d".repeat(16)],
         test: false,
         fault: None,
+        phase: Some(Phase::FailedOver),
+        next: Some(NextStep {
+            need: Need::Due,
+            sentence: "once you have seen that it works, make that final at this site (r-broker-cap.contoso.com): \
+                       `landfall failover complete VirtualMachine_Workload`"
+                .to_owned(),
+            site: landfall_proto::model::Side::Here,
+            action: Some(Action::Complete),
+            alternatives: vec![Action::Cancel],
+        }),
     }
 }
 

@@ -8,14 +8,17 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
+use crate::failover::test_vm;
 use crate::failover::there::{There, ask_there};
-use crate::failover::{is_starting, test_vm};
 use crate::node::peers::first_answer;
 use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::failover_status::{lists, status_of};
+use crate::vms::status::of_replicated;
 use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::next::Need;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_api::shapes::words::Step;
 
 /// How often a wait looks again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,24 +36,25 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
     loop {
         let state = control.node.state();
         let status = status_of(control, vm).await;
-        let runnable = state.replicas.get(&vm).is_some_and(|replica| !replica.vm.launch.command.is_empty());
+        let (record, at) = (state.vm(vm), Step::of(&status.step));
+        let runnable = record.replica.is_some_and(|replica| !replica.vm.launch.command.is_empty());
         let done = match step {
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
-                status.step == if runnable { "running" } else { "stopped" }
+                at == Some(if runnable { Step::Running } else { Step::Stopped })
             }
             FailoverStep::EndTest { id } => !lists(control, &state, test_vm(*id)).await,
             FailoverStep::Depart { id } => {
                 missing = runs_there(control, &state, vm, *id).await?;
                 missing.is_none()
             }
-            FailoverStep::Recall { .. } => !state.departures.contains(&vm),
+            FailoverStep::Recall { .. } => record.departure.is_none(),
             FailoverStep::Withdraw { .. } | FailoverStep::Abandon { .. } | FailoverStep::GiveUp { .. } => {
-                !state.promotions.contains(&vm)
+                !record.is_failed_over()
             }
-            FailoverStep::Reverse { .. } => state.primaries.get(&vm).is_some_and(|primary| primary.sender.is_some()),
-            FailoverStep::Decide { .. } => status.step != "unknown" || state.primaries.contains(&vm),
-            FailoverStep::Resolve { keep: Side::Here, .. } => !state.rivals.contains(&vm),
-            FailoverStep::Resolve { .. } => status.step == "yielded" || !state.rivals.contains(&vm),
+            FailoverStep::Reverse { .. } => record.primary.is_some_and(|primary| primary.sender.is_some()),
+            FailoverStep::Decide { .. } => !record.is_right_unknown() || record.primary.is_some(),
+            FailoverStep::Resolve { keep: Side::Here, .. } => record.rival.is_none(),
+            FailoverStep::Resolve { .. } => record.rival.is_none_or(|rival| rival.yielded),
             // This cluster's branch was kept: a reversal is refused until the other one is off.
             FailoverStep::Start { .. } => {
                 missing = Some("the VM still runs at the other site".to_owned());
@@ -61,7 +65,7 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
         if done {
             return Ok(());
         }
-        let recalled = matches!(step, FailoverStep::Recall { .. }) && status.step == "departed";
+        let recalled = matches!(step, FailoverStep::Recall { .. }) && at == Some(Step::Departed);
         if recalled {
             let message = "the other cluster has already taken the right to run it";
             return Err(Refusal::new(Class::Refused, "departed", message)
@@ -70,17 +74,20 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // A node that does not answer may be back soon; one that refuses to start the VM needs a person.
-        let fails =
-            |fault: &&ErrorBody| is_test && is_starting(&status.step) && !PASSING.contains(&fault.code.as_str());
+        let fails = |fault: &&ErrorBody| {
+            is_test && at.is_some_and(Step::is_starting) && !PASSING.contains(&fault.code.as_str())
+        };
         let fault = status.fault.as_ref().filter(fails);
         failing_since = fault.map(|_| failing_since.unwrap_or_else(Instant::now));
         if let Some(fault) = fault.filter(|_| failing_since.is_some_and(|since| since.elapsed() >= TEST_PATIENCE)) {
             return Err(not_started(vm, fault));
         }
         if Instant::now() >= deadline {
-            let why = status.fault.map(|fault| fault.message).or(missing);
+            let next = of_replicated(control, vm, false).await.and_then(|shown| shown.next);
+            let awaited = next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence);
+            let why = status.fault.map(|fault| fault.message).or(awaited).or(missing);
             let why = why.unwrap_or_else(|| format!("it is {}", status.step));
-            return Err(timed_out("it is committed", &why, wait));
+            return Err(timed_out("the command is accepted, and the agents go on with it", &why, wait));
         }
         sleep(CHECK_INTERVAL).await;
     }
@@ -105,7 +112,7 @@ async fn runs_there(control: &Parts, state: &State, vm: VmId, id: PromotionId) -
     // By now its replication may be reversed: then it runs there.
     let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
     let there = || ask_there(&control.node, state, primary);
-    let departure = state.departures.get(&vm).filter(|departure| departure.id == id);
+    let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
     let Some(departure) = departure else {
         let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);
         return Err(match there().await {

@@ -33,8 +33,8 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
         }
         Err(_) => {
             let known = prepared.chosen.as_ref().zip(control.watch.silent_since(site));
-            prepared.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
-            prepared.plan.loss_if_died = prepared.if_died.map(Into::into);
+            prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
+            prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
             Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
         }
     };

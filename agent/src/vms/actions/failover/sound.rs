@@ -87,7 +87,7 @@ pub(super) async fn prove(
     }
     let state = control.node.state();
     let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-    if state.tests.contains(&vm) {
+    if state.vm(vm).test.is_some() {
         let message = format!("{}, and cannot be repaired while a test reads it", refusal.message);
         return Err(Refusal::new(Class::Refused, "test_running", message)
             .field("point")

@@ -1,0 +1,45 @@
+//! Asks the nodes, and the other site, what a VM's phase and next step depend on.
+
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+use tokio::time::timeout;
+
+use crate::decide::next_step::{Observed, WayBack};
+use crate::decide::view::Reports;
+use crate::failover::ask_to_keep;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release::run_figures;
+
+/// How long the other site may take: it asks the node that has the VM's old copy, and `vm list` waits for it.
+const WAY_BACK_DEADLINE: Duration = Duration::from_secs(3);
+
+/// What is reported of the VM's failover. Nobody is asked on a quiet day.
+pub(super) async fn of(control: &Parts, state: &State, vm: &VmRecord<'_>) -> Reports {
+    let silent_since = vm.peer().and_then(|peer| control.watch.silent_since(peer));
+    let run = async {
+        let departing = || vm.departure.and(vm.primary)?.sender;
+        let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
+        run_figures(control, state, member, vm.id).await.ok()?
+    };
+    let way_back = async {
+        let promotion = vm.promotion.filter(|_| WayBack::matters(vm))?;
+        // A site that has just come back counts as silent for some seconds more, so it is asked, but not waited for.
+        let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
+        match timeout(deadline, ask_to_keep(&control.node, state, vm.id, promotion, true)).await.ok()? {
+            Ok(blockers) => Some(WayBack::of(blockers)),
+            Err(refusal) if refusal.class == landfall_proto::Class::Unreachable => None,
+            Err(refusal) => Some(WayBack::Blocked(refusal)),
+        }
+    };
+    let (run, way_back) = tokio::join!(run, way_back);
+    let seen = Observed { way_back: way_back.unwrap_or_default(), ..Observed::default() };
+    Reports { seen, run, silent_since, lost: None }
+}
+
+/// The next step of a VM that an operator takes for down, as a remedy.
+pub(crate) async fn if_down(control: &Parts, vm: VmId) -> Option<String> {
+    Some(super::of_replicated(control, vm, true).await?.next?.sentence)
+}
