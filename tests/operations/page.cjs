@@ -78,11 +78,17 @@ async function aQuietDay(home, away) {
   await inspect(away, "settings");
   await away.reload();
 
-  await press(away, `Bring up here: ${VM}`);
+  for (const label of [`Try it here: ${VM}`, "Bring up here…"]) await press(away, label);
   await sees(away, "which answers");
-  for (const label of ["Only try it…", "Only try it", "End the test"]) await press(away, label);
+  for (const label of ["Try it here…", "Try it here", "End the test…", "End the test"]) await press(away, label);
   await sees(away, "Done: End the test");
   await away.keyboard.press("Escape");
+}
+
+async function replicateBack(page) {
+  for (const label of [`Replicate back: ${VM}`, "Replicate back"]) await press(page, label);
+  await sees(page, "Done: Replicate back");
+  await press(page, "Close");
 }
 
 async function theNight(home, away, switchPower) {
@@ -98,14 +104,15 @@ async function theNight(home, away, switchPower) {
   await sees(away, "does not answer");
 
   switchPower();
-  await press(home, `Next step: ${VM}`);
+  await press(home, `Keep the other site's VM: ${VM}`);
   await confirm(home, "Keep the other site's VM");
   await press(home, "Close");
-  for (const label of ["Check again", "Replicate back", "Move to other site…"]) await press(away, label);
+  await press(away, "Close");
+  await replicateBack(away);
+  await press(away, `Move to other site: ${VM}`);
   await confirm(away, "Move to other site");
-  await press(home, `Next step: ${VM}`);
-  await press(home, "Replicate back");
-  await sees(home, "The VM belongs to this site and replicates to");
+  await replicateBack(home);
+  await home.getByRole("button", { name: `Move to other site: ${VM}` }).waitFor();
 }
 
 async function main() {

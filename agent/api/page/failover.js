@@ -1,28 +1,28 @@
 // The one button of a VM, and the dialog that leads from each step of a failover to the next until the VM is home.
-// The step follows from the agent's state alone, so it is the same after a reload and after a command in a terminal.
+// The agent names each step, so it is the same here, after a reload and in a terminal.
 
 import { ask } from "./agent.js";
 import { lossText, make, part, refused, sentence, sign, time } from "./elements.js";
 
 /** @typedef {import("./elements.js").Child} Child */
-/** @typedef {{label: string, says: string, request: object, typed?: boolean, instead?: string[]}} Step */
+/** @typedef {{label: string, says: string, request: object, typed?: boolean}} Step */
 
-/** @type {Record<string, Step>} */
+/** The agent's actions. @type {Record<string, Step>} */
 const STEPS = {
   unplanned: {
-    label: "Bring up here", request: { action: "unplanned" }, typed: true, instead: ["test"],
+    label: "Bring up here", request: { action: "unplanned" }, typed: true,
     says: "Do this only if the VM is down at its own site. If only the line is down, it would run twice.",
   },
   test: {
-    label: "Only try it", request: { action: "test" },
+    label: "Try it here", request: { action: "test" },
     says: "A copy starts without a network. Replication goes on, and nothing is lost.",
   },
-  stopTest: {
-    label: "End the test", request: { action: "stop_test" }, instead: ["unplanned"],
+  stop_test: {
+    label: "End the test", request: { action: "stop_test" },
     says: "A test of this VM exists here. Ending it discards what the test has written.",
   },
   complete: {
-    label: "Make it final", request: { action: "complete" }, instead: ["cancel"],
+    label: "Make it final", request: { action: "complete" },
     says: "The VM is failed over to this site. Check that it works first: afterwards you cannot choose an older recovery point.",
   },
   cancel: {
@@ -33,12 +33,12 @@ const STEPS = {
     label: "Replicate back", request: { action: "reverse" },
     says: "The VM is here and has no replica. Once the other site answers, this sends it what differs.",
   },
-  keepHere: {
-    label: "Keep this site's VM", request: { action: "resolve", keep: "here" }, typed: true, instead: ["keepThere"],
+  keep_here: {
+    label: "Keep this site's VM", request: { action: "resolve", keep: "here" }, typed: true,
     says: "Both sites have a version of the VM. The other site's is stopped; its disks stay readable.",
   },
-  keepThere: {
-    label: "Keep the other site's VM", request: { action: "resolve", keep: "there" }, typed: true, instead: ["keepHere"],
+  keep_there: {
+    label: "Keep the other site's VM", request: { action: "resolve", keep: "there" }, typed: true,
     says: "Both sites have a version of the VM. This site's is stopped; its disks stay readable.",
   },
   planned: {
@@ -54,9 +54,8 @@ let shown = 0;
 
 /** @param {any} vm @param {string} place @param {string} className */
 export function button(vm, place, className) {
-  const isUnderWay = vm.state.includes("fail") || vm.health_details.some((/** @type {any} */ one) => one.code === "branched");
-  const usual = vm.state === "disabled" ? "Protect" : STEPS[vm.role === "primary" ? "planned" : "unplanned"].label;
-  const label = isUnderWay ? "Next step" : usual;
+  const action = vm.next?.site === "here" && vm.next.action;
+  const label = action === "enable" ? "Protect" : STEPS[action]?.label ?? "Next step";
   const onclick = () => {
     dialog.showModal();
     work(vm, "Checking…", () => next(vm));
@@ -92,37 +91,30 @@ async function work(vm, doing, task) {
 /** The view of the step that comes now. @param {any} before @param {string} [done] what has just succeeded @returns {Promise<HTMLElement>} */
 async function next(before, done) {
   const vm = await ask(`vms/${before.uuid}`);
-  if (vm.state === "disabled") return protect(vm);
-  const status = await ask(`vms/${vm.uuid}/failover`);
-  const lead = [done && make("p", {}, sign("good", `Done: ${done}`)), status.fault && refused(status.fault)];
-  /** @param {string} text @param {Child[]} buttons */
-  const rest = (text, ...buttons) => view(vm.name, [...lead, make("p", {}, text)], ...buttons);
-  if (["departed", "yielded"].includes(status.step)) {
-    return rest(`The VM belongs to ${vm.connection_point} now. Press “Next step” on the page of that site to protect it again.`);
-  }
-  if (["branched", "unknown"].includes(status.step)) return offer(vm, vm.role === "primary" ? "keepThere" : "keepHere", lead);
-  if (vm.state === "prepared_for_failover") return rest(`The VM is on its way: ${status.step}.`, again(vm), detour(vm, "cancel"));
-  if (["reversing", "returning", "abandoning"].includes(status.step)) return rest(`This goes on: ${status.step}.`, again(vm));
-  if (vm.state === "failed_over_waiting_completion" && status.kind !== "planned") return offer(vm, "complete", lead);
-  if (vm.state.startsWith("failed_over")) return offer(vm, "reverse", lead);
-  if (status.test) return offer(vm, "stopTest", lead);
-  if (vm.role !== "primary") return done ? rest("This site keeps the VM's replica.") : offer(vm, "unplanned", lead);
-  if (!done) return offer(vm, "planned", lead);
-  return rest(`The VM belongs to this site and replicates to ${vm.connection_point}. If that is its home, move it there when a restart suits you.`,
-    detour(vm, "planned"));
+  if (vm.phase === "unprotected") return protect(vm);
+  const { fault, next: step } = await ask(`vms/${vm.uuid}/failover`);
+  const lead = [done && make("p", {}, sign("good", `Done: ${done}`)), fault && refused(fault)];
+  const action = step?.site === "here" && step.action;
+  const choices = [action, ...(step?.alternatives ?? [])].filter(name => STEPS[name]);
+  // After a step, one that nobody needs is not pressed upon anybody.
+  if (STEPS[action] && !(done && step.need === "optional")) return offer(vm, action, choices, lead);
+  const says = step ? `${step.need === "waiting" ? "Now" : "Next"}: ${step.sentence}` : "Nothing can be done now.";
+  return view(vm.name, [...lead, make("p", {}, ...sentence(says))], again(vm), ...choices.map(name => detour(vm, name, choices)));
 }
 
-/** @param {any} vm @param {string} name */
-const detour = (vm, name) => choice(`${STEPS[name].label}…`, () => work(vm, "Checking…", () => offer(vm, name, [])));
+/** @param {any} vm @param {string} name @param {string[]} choices */
+const detour = (vm, name, choices) => choice(`${STEPS[name].label}…`, () => work(vm, "Checking…", () => offer(vm, name, choices, [])));
 
-/** The view of one step, out of its dry run. @param {any} vm @param {string} name @param {Child[]} lead @returns {Promise<HTMLElement>} */
-async function offer(vm, name, lead) {
-  const { label, says, request, typed, instead = [] } = STEPS[name];
+/**
+ * The view of one of the agent's `choices`, out of its dry run.
+ * @param {any} vm @param {string} name @param {string[]} choices @param {Child[]} lead @returns {Promise<HTMLElement>}
+ */
+async function offer(vm, name, choices, lead) {
+  const { label, says, request, typed } = STEPS[name];
   const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, ...more });
   /** @type {{steps: string[], warnings: string[], blockers: any[], taken_at: string, loss_seconds: number, loss_if_died: any}} */
   const plan = await send({ dry_run: true });
   const isBlocked = plan.blockers.length > 0;
-  const needsChoice = name === "reverse" && plan.blockers.some(blocker => blocker.remedy?.includes("failover resolve"));
   const go = make("button", { className: typed ? "danger" : "main", disabled: Boolean(typed) }, label);
   const input = make("input", { autocomplete: "off", autocapitalize: "off", spellcheck: false });
   input.oninput = () => void (go.disabled = input.value.trim() !== vm.name);
@@ -143,7 +135,7 @@ async function offer(vm, name, lead) {
     ...plan.warnings.map(warning => make("p", {}, sign("warning", "Note: "), ...sentence(warning))),
     ...plan.blockers.map(blocker => refused(blocker)),
     typed && !isBlocked && make("p", {}, make("label", {}, "To go on, type the VM's name", input)),
-  ], ...(needsChoice ? ["keepHere"] : instead).map(other => detour(vm, other)), isBlocked ? again(vm) : go);
+  ], ...choices.filter(other => other !== name).map(other => detour(vm, other, choices)), isBlocked ? again(vm) : go);
 }
 
 /** @param {any} vm */

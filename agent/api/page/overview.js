@@ -9,12 +9,16 @@ import { button } from "./failover.js";
 const ROWS_MAX = 100;
 /** @type {Record<string, string>} */
 const TONES = { critical: "critical", down: "critical", warning: "warning", suspect: "warning", normal: "good", up: "good" };
-/** The states in which nothing is being replicated. @type {Record<string, string>} */
+/** The phases in which nothing is being replicated. @type {Record<string, string>} */
 const APART = {
-  disabled: "Not protected",
-  prepared_for_failover: "Given to the other site",
-  failed_over_waiting_completion: "Failed over, not protected",
+  unprotected: "Not protected",
+  leaving: "On its way to the other site",
+  left: "Given to the other site",
+  branched: "At both sites",
   failed_over: "Failed over, not protected",
+  reversing: "Failed over, not protected",
+  cancelling: "Its failover is being taken back",
+  returning: "Not protected yet",
 };
 
 /** @param {number} count */
@@ -26,7 +30,7 @@ export function drawNow({ doctor, vms }) {
   const [first, ...more] = doctor.causes;
   draw("spoken", first ? `${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}` : "Nothing to do");
   if (!first) {
-    const [worst] = vms.filter(vm => !APART[vm.state]).sort((a, b) => b.recoverable_rpo_seconds - a.recoverable_rpo_seconds);
+    const [worst] = vms.filter(vm => !APART[vm.phase]).sort((a, b) => b.recoverable_rpo_seconds - a.recoverable_rpo_seconds);
     const cost = worst ? `The most that would be lost: ${span(worst.recoverable_rpo_seconds)} (${worst.name}).` : "No VM is protected yet.";
     return draw("now", make("div", { className: "card good" }, sign("good", "Nothing to do."), make("p", {}, cost)));
   }
@@ -36,7 +40,7 @@ export function drawNow({ doctor, vms }) {
     make("p", {}, ...sentence(remedy)),
   ];
   const named = vms.filter(vm => vm.name === first.about);
-  const acts = named.length === 1 && ["primary_silent", "failed_over", "branched"].includes(first.code);
+  const acts = named.length === 1 && named[0].next?.need === "due" && named[0].next.site === "here";
   const others = make("ul", {}, ...more.slice(0, ROWS_MAX).map((/** @type {any} */ one) => make("li", {}, ...told(one))));
   draw("now", make("div", { className: `card ${first.level}` },
     ...told(first),
@@ -57,8 +61,8 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
     return make("li", {}, `${node} `, sign(TONES[state] ?? "idle", state), make("small", {}, duty));
   });
   const others = peers.map(peer => {
-    const nodes = peer.members.map((/** @type {any} */ { node, address }) => {
-      const misses = (/** @type {any} */ one) => one.code === "unreachable_control" && one.message.includes(`at ${address}:`);
+    const nodes = peer.members.map((/** @type {any} */ { node, fqdn }) => {
+      const misses = (/** @type {any} */ one) => one.code === "unreachable_control" && one.about === `${cluster.node} -> ${fqdn}`;
       const silent = peer.silent_since || doctor?.findings.some(misses);
       return make("li", {}, `${node} `, silent ? sign("critical", "silent") : doctor ? sign("good", "answers") : sign("idle", "unknown"));
     });
@@ -73,17 +77,17 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
 /** A healthy VM counts by its interval, so that its row keeps its place. @param {any} vm */
 function exposure(vm) {
   if (vm.health === "normal") return vm.interval_seconds;
-  return APART[vm.state] ? 0 : vm.recoverable_rpo_seconds ?? Number.MAX_VALUE;
+  return APART[vm.phase] ? 0 : vm.recoverable_rpo_seconds ?? Number.MAX_VALUE;
 }
 /** @param {any} vm */
 const gravity = vm => ["normal", "warning", "critical"].indexOf(vm.health);
 
 /** @param {any} vm */
-function loss({ state, copy, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: interval }) {
-  if (APART[state]) return [APART[state]];
+function loss({ phase, copy, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: interval }) {
+  if (APART[phase]) return [APART[phase]];
   if (copy) {
     const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
-    return [`First copy: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
+    return [`Copying: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
   }
   if (age === null) return ["No recovery point is known here"];
   const scale = { max: 6 * interval, low: 2 * interval, high: 5 * interval, optimum: 0, value: age, ariaHidden: "true" };
@@ -93,8 +97,8 @@ function loss({ state, copy, recoverable_rpo_seconds: age, loss_if_died: dead, i
 /** @param {any} vm */
 function row(vm) {
   const [tone, [reason]] = [TONES[vm.health] ?? "idle", vm.health_details];
-  const here = vm.role === "primary" ? vm.primary_host ?? "no node" : APART[vm.state] && vm.replica_host;
-  const copies = vm.in_sync.length > 0 && !APART[vm.state] && `, replica on ${vm.in_sync.join(" and ")}`;
+  const here = vm.role === "primary" ? vm.phase !== "left" && (vm.primary_host ?? "no node") : APART[vm.phase] && vm.phase !== "returning" && vm.replica_host;
+  const copies = vm.in_sync.length > 0 && !APART[vm.phase] && `, replica on ${vm.in_sync.join(" and ")}`;
   return make("li", { id: `vm-${vm.uuid}`, className: `card ${tone}` },
     make("div", {},
       make("h3", {}, vm.name),
@@ -110,8 +114,7 @@ export function drawVms({ vms }) {
   if (!vms) return;
   const wanted = /** @type {HTMLInputElement} */ (part("filter")).value.toLowerCase();
   part("search").hidden = vms.length <= 10 && !wanted;
-  const isTest = (/** @type {any} */ vm) => vm.health_details[0]?.code === "test_vm";
-  const found = vms.filter(vm => !isTest(vm) && vm.name.toLowerCase().includes(wanted));
+  const found = vms.filter(vm => vm.phase !== "test" && vm.name.toLowerCase().includes(wanted));
   found.sort((a, b) => gravity(b) - gravity(a) || exposure(b) - exposure(a));
   const rest = found.length > ROWS_MAX ? `And ${found.length - ROWS_MAX} more.` : found.length === 0 && "No VM.";
   draw("vms", ...found.slice(0, ROWS_MAX).map(row), rest && make("li", { className: "card" }, rest));
