@@ -278,7 +278,9 @@ pub fn failover_tables(tree: &Tree) -> Vec<Trespass> {
 
 pub fn decisions_by_text(tree: &Tree) -> Vec<Trespass> {
     let searches = ["contains(\"", "contains(&format", "starts_with(", "ends_with(", "includes(", "startsWith("];
-    let is_product = |path: &str| (path.ends_with(".rs") || path.ends_with(".js")) && !is_test(path);
+    // The demo checks messages as a test does.
+    let is_product =
+        |path: &str| (path.ends_with(".rs") || path.ends_with(".js")) && !is_test(path) && !path.contains("/demo/");
     let mut breaches = Vec::new();
     for (path, text) in tree.files().filter(|(path, _)| path.starts_with("agent/") && is_product(path)) {
         for (number, line) in code_lines(without_tests(text)) {

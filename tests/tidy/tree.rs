@@ -86,7 +86,7 @@ fn read_folder(folder: &Path, prefix: &str, files: &mut BTreeMap<String, String>
 pub fn without_tests(text: &str) -> &str {
     let tests = text.match_indices("#[cfg(test)]").find(|(at, mark)| {
         let rest = text[at + mark.len()..].trim_start();
-        rest.starts_with("mod ") && rest.lines().next().is_some_and(|line| line.trim_end().ends_with('{'))
+        rest.lines().next().is_some_and(|line| line.split(' ').any(|word| word == "mod") && line.ends_with('{'))
     });
     tests.map_or(text, |(at, _)| &text[..at])
 }

@@ -69,7 +69,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         return Some(optional(Action::Enable, sentence));
     };
     let advice = Advice { state, vm, seen, peer };
-    Some(match vm.phase() {
+    let mut next = match vm.phase() {
         Phase::RightUnknown => advice.right_unknown(),
         Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
         Phase::Leaving(departure) => advice.leaving(departure),
@@ -78,7 +78,10 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         Phase::Sending => advice.sending()?,
         Phase::Receiving => advice.receiving()?,
         Phase::Detached | Phase::Unprotected => return None,
-    })
+    };
+    // A test can run beside every phase.
+    next.alternatives.extend(vm.test.map(|_| Action::StopTest).filter(|stop| next.action != Some(*stop)));
+    Some(next)
 }
 
 /// The command line of an action, as it can be pasted.
@@ -243,7 +246,7 @@ impl Advice<'_> {
             WayBack::Open if is_reversing => waiting(format!("{peer} has yet to make its replica")),
             WayBack::Open => self.give(Side::Here, Action::Reverse, "protect it again"),
             WayBack::OldCopyRuns => {
-                let what = format!("its old copy at {peer} may still run; to stop that one, type");
+                let what = format!("its old copy at {peer} may still run; keep the VM");
                 or(self.give(Side::Here, Action::KeepHere, &what), (!is_reversing).then_some(Action::KeepThere))
             }
             WayBack::Blocked(refusal) => blocked(Side::There, refusal),
@@ -276,30 +279,31 @@ impl Advice<'_> {
     }
 
     fn receiving(&self) -> Option<NextStep> {
-        let stop_test = self.vm.test.map(|_| Action::StopTest);
         // An unplanned failover from these disks would lose all that the VM has written since it left.
         if let Some(left) = self.seen.old_disks {
             let (peer, left) = (self.peer, Utc(left));
-            let step = match self.seen.peer_silent {
+            return Some(match self.seen.peer_silent {
                 true => {
                     due(Side::There, None, format!("bring {peer} back: only it has what the VM wrote after {left}"))
                 }
                 false => waiting(format!("it is protected once {peer} has sent what the VM wrote after {left}")),
-            };
-            return Some(or(step, stop_test));
+            });
         }
         let unplanned = self.vm.is_startable().then_some(Action::Unplanned);
-        Some(match (stop_test, unplanned) {
-            (_, Some(_)) if self.seen.may_be_down => or(self.bring_up(Side::Here), [stop_test.unwrap_or(Action::Test)]),
-            (Some(stop), _) => or(
-                optional(stop, format!("when you have seen enough, end the test: {}", self.command(stop))),
-                unplanned,
-            ),
-            (None, Some(_)) => {
-                or(optional(Action::Test, "a test failover shows whether it starts here".to_owned()), unplanned)
+        if self.seen.may_be_down && unplanned.is_some() {
+            return Some(or(self.bring_up(Side::Here), self.vm.test.is_none().then_some(Action::Test)));
+        }
+        let step = match self.vm.test {
+            Some(_) => {
+                let stop = self.command(Action::StopTest);
+                optional(Action::StopTest, format!("when you have seen enough, end the test: {stop}"))
             }
-            (None, None) => return None,
-        })
+            None if unplanned.is_some() => {
+                optional(Action::Test, "a test failover shows whether it starts here".to_owned())
+            }
+            None => return None,
+        };
+        Some(or(step, unplanned))
     }
 }
 

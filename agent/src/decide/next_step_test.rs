@@ -56,6 +56,8 @@ struct Sites {
     ids: u128,
     /// Whether one of them was recovered.
     recovered: bool,
+    /// Whether an operator has then said who has the right, perhaps wrongly.
+    decided: bool,
 }
 
 impl Sites {
@@ -90,7 +92,7 @@ impl Sites {
         commit(&mut states[1], place).unwrap();
         let epoch = states[1].vm(VM).replica.unwrap().epoch;
         commit(&mut states[1], Command::Acknowledged { vm: VM, epoch }).unwrap();
-        Self { states, ids: 0, recovered: false }.settled()
+        Self { states, ids: 0, recovered: false, decided: false }.settled()
     }
 
     fn step(&mut self, at: usize, step: FailoverStep) -> Result<Outcome, Refusal> {
@@ -117,6 +119,7 @@ impl Sites {
             next.step(1 - at, FailoverStep::Branch(Box::new(self.rival(at))))?;
             next.step(1 - at, FailoverStep::Resolve { id, keep: Side::There })?;
         }
+        next.decided |= matches!(step, FailoverStep::Decide { .. });
         if action == Action::Reverse {
             self.blockers(at).into_iter().next().map_or(Ok(()), Err)?;
         }
@@ -137,7 +140,8 @@ impl Sites {
         if there.vm(VM).replica.is_some() && there.lineage(VM) == Some(id) {
             return Vec::new();
         }
-        let runs = |one: Refusal| match Code::of(&one) == Some(Code::NotYielded) {
+        let is_branch = self.states[at].vm(VM).promotion.unwrap().order.is_none();
+        let runs = |one: Refusal| match is_branch && Code::of(&one) == Some(Code::NotYielded) {
             true => Refusal { code: "primary_runs".to_owned(), ..one },
             false => one,
         };
@@ -256,7 +260,7 @@ impl Sites {
                 )
             )
         });
-        format!("{rows:?} {}", self.recovered)
+        format!("{rows:?} {} {}", self.recovered, self.decided)
     }
 
     fn seen(&self, at: usize) -> Observed {
@@ -291,8 +295,13 @@ fn reachable() -> Vec<Sites> {
             let is_branch = vm.promotion.is_some_and(|promotion| promotion.order.is_none());
             let can_resolve = is_branch || vm.rival.is_some() || vm.unknown_right.is_some();
             let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
+            // Tests beside a recovery would double the time, and meet no other code.
+            let verbs = verbs.filter(|verb| !sites.recovered || *verb != Action::Test);
             open.extend(verbs.filter_map(|verb| sites.given(at, verb).ok()));
-            open.extend((!sites.recovered).then(|| sites.recover(at)));
+            open.extend(
+                (!sites.recovered && sites.states.iter().all(|state| state.vm(VM).test.is_none()))
+                    .then(|| sites.recover(at)),
+            );
         }
         all.push(sites);
     }
@@ -315,49 +324,58 @@ fn observations(way_back: &WayBack) -> Vec<Observed> {
 #[test]
 fn in_every_reachable_combination_of_rows_each_suggested_action_is_accepted() {
     let all = reachable();
-    let mut suggested = Vec::new();
+    each_phase_has_its_step_its_state_and_its_reasons(&all);
+    let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
     for (sites, at) in all.iter().flat_map(|sites| [(sites, 0), (sites, 1)]) {
-        let is_at_rest = sites.moves().is_empty();
+        // Of the other site it can know only what has arrived, and one that was recovered says nothing.
+        let is_at_rest = !sites.states[1 - at].is_right_unknown(VM) && sites.moves().is_empty();
+        let mut tried = Vec::new();
         for seen in observations(&sites.seen(at).way_back) {
             let Some(next) = sites.next(at, &seen) else { continue };
             let main = next.action.map(|action| (if next.site == Side::Here { at } else { 1 - at }, action));
             for (site, action) in next.alternatives.iter().map(|action| (at, *action)).chain(main) {
-                let here = sites.step_of(site, action).and_then(|step| sites.states[site].check(VM, &step));
-                // Of the other site it can know only what has had time to arrive.
-                let answer = match (is_at_rest && !seen.may_be_down, site == at) {
+                let asks_both = is_at_rest && !seen.may_be_down;
+                let answer = match (asks_both, site == at) {
+                    _ if tried.contains(&(site, action, asks_both)) => continue,
                     (true, _) => sites.given(site, action).map(drop),
-                    (false, true) => here,
+                    (false, true) => sites.step_of(site, action).and_then(|step| sites.states[site].check(VM, &step)),
                     (false, false) => Ok(()),
                 };
-                assert_eq!(answer, Ok(()), "{action:?} at site {site}, by site {at}: {next:?} in {}", sites.key());
+                tried.push((site, action, asks_both));
+                if let Err(refusal) = answer {
+                    let example = || format!("by site {at}: {} in {}", next.sentence, sites.key());
+                    wrong.entry(format!("{action:?} at site {site}: {}", refusal.code)).or_insert_with(example);
+                }
                 suggested.push(action);
             }
         }
     }
-    assert!(all.len() > 500 && VERBS.iter().all(|verb| suggested.contains(verb)), "{}", all.len());
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(all.len() > 10_000 && VERBS.iter().all(|verb| suggested.contains(verb)), "{}", all.len());
 }
 
-#[test]
-fn from_everywhere_the_steps_that_are_due_lead_to_a_protected_vm() {
-    for (first, start) in reachable().into_iter().flat_map(|sites| [(0, sites.clone()), (1, sites)]) {
+/// Where the steps that are due do not lead to a protected VM.
+fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
+    let mut ends = BTreeMap::new();
+    for (first, start) in all.iter().filter(|sites| !sites.decided).flat_map(|sites| [(0, sites), (1, sites)]) {
         let (mut sites, mut way) = (start.clone().settled(), Vec::new());
         while let Some((at, action)) = [first, 1 - first].into_iter().find_map(|at| {
-            let next = sites.next(at, &sites.seen(at))?;
-            let choice = next.alternatives.last().filter(|_| sites.states[at].is_right_unknown(VM));
-            let due = next.action.filter(|_| next.need == Need::Due && next.site == Side::Here);
-            due.or(choice.copied().filter(|_| sites.states[at].vm(VM).unknown_right.unwrap().decided.is_none()))
-                .map(|action| (at, action))
+            let next = sites.next(at, &sites.seen(at)).filter(|next| next.need == Need::Due && next.site == Side::Here);
+            Some((at, next?.action?))
         }) {
             way.push((at, action));
-            assert!(way.len() < 8, "{way:?} from {}", start.key());
-            sites = sites.after(at, action);
+            let Some(next) = sites.given(at, action).ok().filter(|_| way.len() < 8) else { break };
+            sites = next.settled();
         }
         let phases = sites.states.each_ref().map(|state| state.vm(VM).phase());
         let is_protected = phases.contains(&Phase::Sending) && phases.contains(&Phase::Receiving);
-        // An operator who has contradicted the other site after a recovery has to think again.
-        let is_disputed = sites.states.iter().any(|state| state.vm(VM).unknown_right.is_some());
-        assert!(is_protected || is_disputed, "{way:?} from {} end in {}", start.key(), sites.key());
+        // Some answers do not settle a recovery, and then an operator must.
+        let is_open = phases.contains(&Phase::RightUnknown);
+        if !is_protected && !is_open {
+            ends.insert(format!("{phases:?}"), format!("{way:?} from {} end in {}", start.key(), sites.key()));
+        }
     }
+    ends
 }
 
 fn well() -> Verdict {
@@ -365,10 +383,9 @@ fn well() -> Verdict {
 }
 
 /// Scripts depend on all but the first column.
-#[test]
-fn each_phase_has_its_step_its_state_and_its_reasons() {
+fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
     let mut table = BTreeMap::<String, BTreeSet<String>>::new();
-    for state in reachable().iter().flat_map(|sites| &sites.states) {
+    for state in all.iter().flat_map(|sites| &sites.states) {
         let vm = state.vm(VM);
         let shown = view(state, &vm, &Reports::default(), well());
         let codes: Vec<&str> = shown.verdict.details.iter().map(|detail| detail.code.as_str()).collect();
@@ -379,7 +396,22 @@ fn each_phase_has_its_step_its_state_and_its_reasons() {
         }
     }
     let rows: Vec<String> = table.iter().map(|(row, steps)| format!("{row} {steps:?}").replace('"', "")).collect();
-    assert_eq!(rows, ["TABLE"]);
+    let expected = [
+        "Branched Error Critical [branched] {branched, departed, recalling, released, stopping}",
+        "Cancelling FailedOverWaitingCompletion Warning [failed_over] {abandoning, stopping}",
+        "FailedOver FailedOver Warning [failed_over] {completed}",
+        "FailedOver FailedOverWaitingCompletion Warning [failed_over] {preparing}",
+        "Leaving PreparedForFailover Warning [failed_over] {recalling, released, stopping}",
+        "Left Error Critical [branched] {departed, recalling, released, stopping, yielded}",
+        "Left PreparedForFailover Warning [failed_over] {departed}",
+        "Receiving Replicating Normal [] {none, preparing}",
+        "Returning Resynchronizing Normal [] {returning}",
+        "Reversing FailedOver Warning [failed_over] {reversing}",
+        "RightUnknown Error Critical [right_given_up] {unknown}",
+        "RightUnknown Error Critical [right_unknown] {unknown}",
+        "Sending Replicating Normal [] {none, preparing}",
+    ];
+    assert_eq!(rows, expected);
 }
 
 #[test]

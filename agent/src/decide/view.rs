@@ -154,7 +154,8 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
         }
         Phase::FailedOver { state, .. } => return failed_over(vm, state, reports.run.as_ref(), replication),
         Phase::Receiving => return receiving(state, vm, reports, replication),
-        Phase::Returning | Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
+        Phase::Returning => return Verdict { state: unprotected(replication.state), ..replication },
+        Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
     };
     reasons.verdict(stands)
 }
@@ -197,10 +198,7 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
     if let Some(left) = reports.seen.old_disks {
         let message = format!("this site has only the disks with which the VM left at {}", Utc(left));
         reasons.warning(OLD_DISKS, message, format!("landfall failover status {}", vm.id));
-        // `replicating` means protected.
-        if stands == ReplicationState::Replicating {
-            stands = ReplicationState::Resynchronizing;
-        }
+        stands = unprotected(stands);
     }
     reasons.extend(replication.details);
     if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.lost) {
@@ -210,4 +208,9 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
         reasons.critical(PRIMARY_SILENT, message, command(state, vm, action));
     }
     reasons.verdict(stands)
+}
+
+/// The state of a replica that has only old disks: `replicating` would mean protected.
+fn unprotected(state: ReplicationState) -> ReplicationState {
+    if state == ReplicationState::Replicating { ReplicationState::Resynchronizing } else { state }
 }
