@@ -10,7 +10,7 @@ use landfall_vm::service::FreezeMethod;
 use super::{Line, Sender};
 
 impl Sender {
-    /// How far apart they are for this VM. Without older points the next cycle would replace each.
+    /// The interval of this VM's application-consistent points. Without older points the next cycle would replace each.
     fn application_interval(&self) -> Option<Duration> {
         self.node.state().resolved_settings().application_points.filter(|_| self.primary.recovery_points > 0)
     }
@@ -55,7 +55,7 @@ impl Sender {
             let reading = &mut figures.reading.0;
             reading.frozen_micros += micros;
             reading.application_overdue = failure.clone().filter(|_| overdue);
-            // The same failure over and over says no more than its last time.
+            // A repeated failure is recorded once, with its latest time.
             reading.guest_freezes.pop_if(|last| failure.is_some() && last.failure == failure);
             reading.guest_freezes.push(GuestFreeze { at, micros, failure });
             reading.guest_freezes.drain(..reading.guest_freezes.len().saturating_sub(GUEST_FREEZES_MAX));

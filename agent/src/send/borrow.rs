@@ -57,7 +57,7 @@ impl Senders {
 
 impl Sender {
     /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
-    /// later comparison has a reason.
+    /// later comparison is intended.
     pub(super) async fn borrow_indexes(&self, line: &mut Line, newest: Option<Tip>) {
         let is_first = !std::mem::replace(&mut line.borrowed, true);
         let own = line.record.acknowledged.as_ref().map(|content| content.tip);

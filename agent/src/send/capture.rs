@@ -30,15 +30,15 @@ use landfall_vm::standstill::Standstill;
 /// What a capture compares with.
 #[derive(Clone, Debug)]
 pub enum Base {
-    /// The content of a point that the holder has newest; each disk's index is named by its root.
+    /// The content of the holder's newest point; each disk's index is named by its root.
     Point(Tip, Vec<(DiskTarget, Root)>),
-    /// What the fuzzy indexes describe: content that was sent or compared while the VM ran. The tip is what it is based
-    /// on there, where there is a point; the scans are of disks whose index describes the whole of what they found.
+    /// Content that was sent or compared while the VM ran, as the fuzzy indexes describe it. The tip is the holder's
+    /// point that it builds on, if any. Only disks whose index covers their whole scan have a scan here.
     Fuzzy(Option<Tip>, Vec<(DiskTarget, LastScan)>),
 }
 
 impl Base {
-    /// The point that the holder has newest, where it has one.
+    /// The holder's newest point, if it has one.
     pub fn tip(&self) -> Option<Tip> {
         match self {
             Self::Point(tip, _) => Some(*tip),
@@ -56,7 +56,7 @@ pub struct Captured {
     pub method: FreezeMethod,
     /// For how long the VM stood still.
     pub stood_still_micros: u64,
-    /// Bytes that differ although their disk's changes are reported and they were not.
+    /// Bytes that differ although change tracking did not report them, by disk.
     pub missed: Vec<(DiskTarget, u64)>,
     /// How each disk was read.
     pub readings: Vec<DiskReading>,
@@ -74,7 +74,7 @@ pub struct Subject<'a> {
     pub sequence: u64,
     /// What is remembered of earlier scans.
     pub record: &'a Record,
-    /// What is known of the changes.
+    /// The known changes.
     pub written: Written,
 }
 
@@ -123,7 +123,7 @@ pub async fn capture(
     finish(sender_folder.clone(), scanned, base, instant, &frozen).await
 }
 
-/// What is known of an instant besides its disks.
+/// An instant's data besides its disks.
 struct Taken {
     sequence: u64,
     taken_at: UnixMillis,
@@ -179,7 +179,7 @@ struct Job {
 }
 
 struct Scanned {
-    // Dropped in this order: what the writer still holds reaches its file before another's turn.
+    // Dropped in this order, so that the writer flushes its buffer before the next sender's turn.
     writer: ChangeSetWriter,
     turn: OwnedMutexGuard<()>,
     found: Found,
@@ -203,7 +203,7 @@ impl Job {
             Ok(found) => Ok(Scanned { writer, turn, found }),
             Err(refusal) => {
                 drop(writer);
-                // A part of an instant is worth nothing, and takes room.
+                // An incomplete spool is useless and takes room.
                 discard(&spool).unwrap_or_else(|refusal| tracing::warn!(%refusal, "a spool is left over"));
                 Err(refusal)
             }
@@ -276,7 +276,7 @@ impl Job {
         Ok((found, spec.bytes))
     }
 
-    /// As [`Job::scan_disk`], where only `ranges` of the disk can have changed: at the cost of those.
+    /// As [`Job::scan_disk`], but reads only `ranges`: nothing else of the disk can have changed.
     fn follow(
         &self,
         indexes: &IndexFolder,
@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn a_stopped_vms_disk_is_not_read_again_after_it_was_compared_and_its_index_is_kept() {
         let folder = tempfile::tempdir().unwrap();
-        // Of other content than the disk's: which of them is found tells whether the disk was read.
+        // The index differs from the disk, so the result shows whether the disk was read.
         let indexed = random_bytes(BYTES as usize, 2);
         let (job, _) = job(folder.path(), &indexed, true);
         let (indexes, target) = (job.sender_folder.indexes().unwrap(), job.disks[0].target.clone());

@@ -1,4 +1,4 @@
-//! How far the clocks of the two sites are apart: asked of the node that receives the replica, now and then.
+//! Measures the clock offset between the two sites by polling the replica's holder.
 
 use std::time::Duration;
 
@@ -10,12 +10,11 @@ use crate::node::question;
 /// How often the other side is asked: clocks drift by seconds in days, and are set wrong by people at any time.
 const ASK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long the answer may take: a clock that was read half of this ago is too old to tell.
+/// How long the answer may take: a slower one makes the offset too imprecise.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
 impl Sender {
-    /// Asks for the other side's clock where it is time to. The answer was read about half-way between question and
-    /// answer.
+    /// Asks for the other side's clock if that is due. The answer was read about half-way between question and answer.
     pub(super) async fn compare_clocks(&self, line: &mut Line) {
         let clock = &self.node.outside.clock;
         let asked = clock.now();

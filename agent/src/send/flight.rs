@@ -50,7 +50,7 @@ impl Sender {
         .await?)
     }
 
-    /// Goes as far back as a failure to send the change set asks for: one that can never be applied is not kept.
+    /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
     pub(super) async fn fall_back(&self, line: &mut Line, trouble: &Trouble) -> Result<(), Trouble> {
         let back = match trouble {
             Trouble::Refused(refusal) => back(Code::of(refusal)),
@@ -97,8 +97,8 @@ impl Sender {
         Ok(acknowledged)
     }
 
-    /// The extents of the spool from number `first`, read and packed ahead; the last one is an error where the spool
-    /// cannot be read.
+    /// Reads and packs the spool's extents ahead, from number `first`. If the spool cannot be read, the last item is an
+    /// error.
     fn read_spool(&self, first: u64) -> mpsc::Receiver<Result<Parcel, Refusal>> {
         let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
         let spool = self.sender_folder.spool();
@@ -116,15 +116,15 @@ impl Sender {
                 Ok(())
             };
             if let Err(refusal) = read() {
-                // Nobody listens where the session is gone, and then nobody needs to know.
+                // If the session has ended, nothing needs the error.
                 drop(ahead.blocking_send(Err(refusal)));
             }
         });
         extents
     }
 
-    /// Takes in that the change set in flight is durable at the other side. Where the holder could not say that it
-    /// still is the holder, that is no acknowledgement: the next session goes to where the newest of all answers says.
+    /// Records that the change set in flight is durable at the other side. If the holder could not confirm that it
+    /// still is the holder, this is no acknowledgement, and the next session goes to the newest known location.
     pub(super) async fn acknowledged(&self, line: &mut Line, mut point: Point, confirmed: bool) -> Result<(), Trouble> {
         let Some(flight) = line.flight.take() else { return Ok(()) };
         if !confirmed {

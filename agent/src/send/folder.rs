@@ -12,8 +12,8 @@ use crate::send::capture::discard;
 use crate::send::room::{Room, SPOOL};
 use landfall_replica::image::{IndexFolder, durable};
 
-/// How often the whole content of the disks is held against what was reported as written: a bitmap that misses a write makes
-/// wrong points with right roots.
+/// How often the disks are read whole to check change tracking: a bitmap that misses a write makes wrong points with
+/// right roots.
 const CHECK_EVERY_MS: u64 = 7 * 24 * 3600 * 1000;
 /// When that was done last, in milliseconds since 1970.
 const CHECKED: &str = "tracking-checked";
@@ -27,18 +27,18 @@ pub struct SenderFolder {
     pub room: Room,
     turn: Arc<Mutex<()>>,
     untracked: Arc<parking_lot::Mutex<BTreeSet<DiskTarget>>>,
-    /// The run in which the VM was off at the last instant, and the first point that was taken so.
+    /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
 }
 
 impl SenderFolder {
-    /// The sender's files in `folder`. Of each folder there is one: its clones take turns.
+    /// The sender's files in `folder`. Only one value exists for each folder; its clones take turns.
     pub fn new(folder: PathBuf) -> Self {
         Self { folder, room: Room::default(), turn: Arc::default(), untracked: Arc::default(), off: Arc::default() }
     }
 
-    /// Waits for its turn to change files here. A sender that was ended leaves its work on the disk unfinished, and
-    /// that work goes on for a while: two that wrote the same file would make it describe neither's disks. Blocks.
+    /// Waits for exclusive access to the files. The disk work of an ended sender continues for a while, and two writers
+    /// would corrupt a file. Blocks.
     pub fn enter(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.turn).blocking_lock_owned()
     }
@@ -48,7 +48,7 @@ impl SenderFolder {
         IndexFolder::open(&self.folder.join("index"))
     }
 
-    /// Removes what a capture has made that is given up, but for the indexes of `disks`.
+    /// Removes the files of an abandoned capture, except the indexes of `disks`.
     pub(super) fn give_up(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
         discard(&self.spool())?;
         self.indexes()?.retain(disks)
@@ -59,7 +59,7 @@ impl SenderFolder {
         self.folder.join(SPOOL)
     }
 
-    /// Whether what the VM service reports as written is to be checked. The first time is a week from now. Blocks.
+    /// Whether change tracking is due to be checked. The first check is due a week after the first call. Blocks.
     pub(super) fn is_check_due(&self, now: UnixMillis) -> Result<bool, Refusal> {
         let last = std::fs::read_to_string(self.folder.join(CHECKED)).ok().and_then(|text| text.trim().parse().ok());
         match last {
@@ -68,12 +68,12 @@ impl SenderFolder {
         }
     }
 
-    /// Notes that it was checked. Blocks.
+    /// Records the time of the check. Blocks.
     pub(super) fn note_check(&self, now: UnixMillis) -> Result<(), Refusal> {
         durable::replace(&self.folder.join(CHECKED), now.0.to_string().as_bytes())
     }
 
-    /// Whether the VM service could not say what was written to `disk` since a mark that it had just set: then it never
+    /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never
     /// can, and the disk is read whole each time.
     pub(super) fn is_untracked(&self, disk: &DiskTarget) -> bool {
         self.untracked.lock().contains(disk)
@@ -85,12 +85,12 @@ impl SenderFolder {
         *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
     }
 
-    /// The point from which on all were taken while the VM was off in `run`.
+    /// The first point of the unbroken series that was taken while the VM was off in `run`.
     pub(crate) fn off_since(&self, run: u64) -> Option<u64> {
         self.off.lock().filter(|(off, _)| *off == run).map(|(_, first)| first)
     }
 
-    /// Takes in of which disks the changes are `unknown`, and whether the mark was just set.
+    /// Records the disks whose changes are `unknown`, and whether the mark was just set.
     pub(super) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, just_set: bool) {
         let mut untracked = self.untracked.lock();
         match just_set {

@@ -1,4 +1,4 @@
-//! What an operator holds a sender back by or asks it for, and what it counts of its cycles.
+//! An operator's holds and requests for a sender, and the counting of its cycles.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::node::blocking::blocking;
 use crate::send::session::{Session, Trouble};
 use landfall_api::events::Happening;
 
-/// How often a first copy that begins later looks at the clock: a wall clock may be set meanwhile.
+/// How often a scheduled first copy checks the wall clock, which may be set meanwhile.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 /// For how many intervals a VM that cannot be read is no failure.
@@ -31,8 +31,7 @@ pub(super) struct Begun {
     first: bool,
 }
 
-/// Whether it is an operator's or the window's business that nothing is sent, or a disk's that has grown, and no
-/// failure.
+/// Whether sending waits for an operator, the window or a grown disk. None of these is a failure.
 pub(super) fn is_held(trouble: &Trouble) -> bool {
     match trouble {
         Trouble::Refused(refusal) => Code::of(refusal) == Some(Code::PausedAtReplica),
@@ -41,16 +40,16 @@ pub(super) fn is_held(trouble: &Trouble) -> bool {
     }
 }
 
-/// Whether the VM cannot be read just now: somebody else works on it, or it has left this node and another one is about to
-/// send it.
+/// Whether the VM is temporarily unreadable: another program works on it, or it has left this node and another node is
+/// about to send it.
 pub(super) fn is_busy(trouble: &Trouble) -> bool {
     let Trouble::Here(refusal) = trouble else { return false };
     Code::of(refusal) == Some(Code::VmBusy) || (refusal.class == Class::NotFound && refusal.code == "not_found")
 }
 
 impl Sender {
-    /// Waits as long as an operator holds the VM back: for ever where it is paused, since to go on is a new
-    /// instruction, with which a sender begins anew.
+    /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and
+    /// so restarts the sender.
     pub(super) async fn hold_back(&self, line: &Line) {
         if self.primary.paused.is_some() {
             self.activity(Activity::Paused);
@@ -64,17 +63,17 @@ impl Sender {
         }
     }
 
-    /// Forgets what the holder has, where an operator asked for a comparison that was not made yet.
+    /// Forgets what the holder has if an operator's request for a comparison is pending.
     pub(super) async fn forget_if_asked(&self, line: &mut Line) {
         if !self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked)) {
             return;
         }
         line.record.acknowledged = None;
-        // Where it cannot be removed, the next capture replaces it.
+        // If it cannot be removed, the next capture replaces it.
         drop(self.drop_flight(line).await);
     }
 
-    /// Notes why both sides are about to be compared; refused as long as that waits for its window.
+    /// Records why both sides are about to be compared. Refuses while the comparison waits for its window.
     pub(super) fn record_comparison(&self, session: &Session, indexes: Indexes) -> Result<(), Refusal> {
         let (acknowledged, new_home) = {
             let figures = self.figures.borrow();
@@ -119,7 +118,7 @@ impl Sender {
         Begun { due: pace.due(), missed: pace.missed(), sent_bytes, first: line.record.points.is_empty() }
     }
 
-    /// Counts a cycle that has ended. The first copy takes as long as it takes: it is none.
+    /// Counts a finished cycle. The first copy does not count as one: it may take any time.
     pub(super) async fn count(&self, begun: Begun, pace: &Cycle) {
         let missed = pace.missed().saturating_sub(begun.missed);
         let bytes = self.tally.traffic().sent_bytes.saturating_sub(begun.sent_bytes);

@@ -1,4 +1,4 @@
-//! What a node's senders may take of the line at this moment, and their waiting for it.
+//! The bandwidth limits of this node's senders, and the waits that enforce them.
 //!
 //! The limits are looked up twice a second, so that they follow the calendar and every change without a new session.
 //! What has to be decided is in [`pacing`].
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::decide::pacing::{self, Bucket};
 
-/// A limit with what was taken of it.
+/// A limit and its usage.
 #[derive(Debug, Default)]
 struct Line {
     /// Bytes a second.
@@ -38,7 +38,7 @@ pub struct Pace {
     vm: Arc<Mutex<Line>>,
 }
 
-/// The node that sends `primary` as far as the committed state goes.
+/// The node that sends `primary`, according to the committed state.
 fn sender_of(primary: &Primary) -> Option<MemberId> {
     let free = primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
     primary.sender.filter(|_| free)
@@ -61,7 +61,7 @@ impl Limits {
         }
     }
 
-    /// The pace of the sender of `primary`'s VM, who begins now, in a cluster of this time zone.
+    /// The pace of a sender that starts now for `primary`'s VM, in the cluster's time zone.
     pub fn pace(&self, primary: &Primary, zone: Zone, clock: &dyn Clock) -> Pace {
         let mut vms = self.vms.lock();
         let vm = Arc::clone(vms.entry(primary.vm.id).or_default());
@@ -69,7 +69,7 @@ impl Limits {
         Pace { node: Arc::clone(&self.node), vm }
     }
 
-    /// Bytes a second that the sender of `vm` may take now; `None` where nothing limits it.
+    /// Bytes a second that the sender of `vm` may take now; `None` if nothing limits it.
     pub fn now(&self, vm: VmId) -> Option<u64> {
         let own = self.vms.lock().get(&vm).and_then(|line| line.lock().rate);
         let node = self.node.lock().rate;
@@ -78,13 +78,13 @@ impl Limits {
 }
 
 impl Pace {
-    /// The bytes that may be written at once; all of them where nothing limits.
+    /// How many bytes may be written in one piece; unbounded without a limit.
     pub fn piece(&self) -> usize {
         let (vm, node) = (self.vm.lock().rate, self.node.lock().rate);
         vm.into_iter().chain(node).min().map_or(usize::MAX, pacing::piece)
     }
 
-    /// Takes the line for `bytes`; how long to wait before they are written.
+    /// Charges `bytes` to the limits. Returns how long to wait before writing them.
     pub fn take(&self, clock: &dyn Clock, bytes: usize) -> Duration {
         let (now, bytes) = (clock.now(), bytes as u64);
         let wait = |line: &Mutex<Line>| {

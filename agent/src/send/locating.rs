@@ -17,7 +17,7 @@ use super::{Line, Sender};
 const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
 impl Sender {
-    /// Takes in a notice that is news. An old one is not followed again: where it led nowhere, the CAP knows better.
+    /// Follows a new notice. An old one is not followed again: if it led nowhere, the CAP has the better answer.
     pub(super) fn listen(&mut self, line: &mut Line) {
         let Some(heard) = self.heard.borrow().clone() else { return };
         if line.heard.is_some_and(|known| heard.epoch <= known) {
@@ -36,7 +36,7 @@ impl Sender {
         }
     }
 
-    /// Where to send: as last known, else as the CAP says.
+    /// The last known location of the replica, else the CAP's answer.
     pub(super) async fn locate(&mut self, line: &mut Line) -> Result<Location, Trouble> {
         if let Some(at) = &line.at {
             return Ok(at.clone());
@@ -52,7 +52,7 @@ impl Sender {
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };
         let at = match located {
-            // Nothing was acknowledged there, so nothing is lost elsewhere; without another node it is tried again.
+            // That node acknowledged nothing, so a move loses nothing. If there is no other node, it is retried.
             Ok(at) if line.silent == Some(at.epoch) && line.record.points.is_empty() => {
                 self.place_again(Some(at.epoch)).await.unwrap_or(at)
             }
@@ -68,7 +68,7 @@ impl Sender {
         Ok(at)
     }
 
-    /// The other side keeps no replica, or on a node that does not answer: it is placed anew.
+    /// Places the replica anew, because the other side keeps none or its node does not answer.
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, Trouble> {
         self.activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &self.primary;

@@ -1,7 +1,7 @@
 //! Sending one VM: the cycle that takes an instant, sends what changed, and follows its replica wherever it goes.
 //!
-//! A cycle that fails leaves its change set in the spool; the next try sends the same one, from where the holder says
-//! it got to. Only when the holder's newest content is of another line does the sender look at its disks again.
+//! A failed cycle leaves its change set in the spool, and the next try resumes it at the holder's position. The sender
+//! reads its disks again only if the holder's newest content belongs to another history.
 
 pub mod limits;
 pub mod reshape;
@@ -78,34 +78,34 @@ pub struct Sender {
     pub broker: BrokerClient,
     /// Where indexes and the spool are.
     pub sender_folder: SenderFolder,
-    /// What the sender says of itself.
+    /// The figures that the sender reports.
     pub figures: watch::Sender<SenderFigures>,
-    /// Where the replica was last heard to be.
+    /// The last reported location of the replica.
     pub heard: watch::Receiver<Option<Location>>,
-    /// Told when the next change set is wanted at once.
+    /// Notified when the next change set is wanted immediately.
     pub hurry: Arc<Notify>,
-    /// Where its sessions have their places.
+    /// The session slots at other nodes.
     pub places: Places,
-    /// How many senders of this node may transfer at once.
+    /// How many senders of this node may transfer at the same time.
     pub transfers: Transfers,
-    /// How many of them may make first copies at once.
+    /// How many of them may make first copies at the same time.
     pub copies: Transfers,
-    /// What it may take of the line.
+    /// Its bandwidth limits.
     pub pace: Pace,
-    /// Ends a wait: what was in the way is gone.
+    /// Ends a wait when its cause is gone.
     pub nudge: Arc<Notify>,
-    /// What is counted.
+    /// Its statistics.
     pub tally: Tally,
 }
 
 struct Line {
     at: Option<Location>,
-    /// The assignment of the newest notice that was taken in.
+    /// The assignment of the newest notice that was followed.
     heard: Option<Epoch>,
     record: Record,
     flight: Option<ChangeSet>,
     session: Option<Session>,
-    /// Whether the holder could not say, when it took the last change set, that it still is the holder.
+    /// Whether the holder could not confirm its role when it took the last change set.
     doubt: bool,
     /// The assignment whose node could not be reached at the last try.
     silent: Option<Epoch>,
@@ -239,7 +239,7 @@ impl Sender {
             let how = trouble.failure();
             line.silent = line.at.as_ref().map(|at| at.epoch).filter(|_| how == Failure::NoNode);
             let again = cycle::again(failures, how, jitter[0]);
-            // Whoever says that it is paused is the one that receives it.
+            // A node that reports a pause is the holder, so the CAP need not be asked.
             if again.ask_cap && !held {
                 line.at = None;
             }
@@ -265,7 +265,7 @@ impl Sender {
         }
     }
 
-    /// One line for a fault, however often it is met.
+    /// Logs a fault once, however often it recurs.
     fn log_failure(&self, fault: &Refusal, failures: u32) {
         if self.figures.borrow().fault.as_ref() != Some(fault) {
             tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {fault}");
@@ -348,7 +348,7 @@ impl Sender {
         });
     }
 
-    /// Takes in the points that the holder lists, durably: where it dies it is the sender who knows of them.
+    /// Stores the holder's list of points durably: if the holder dies, only the sender knows them.
     async fn learn(&self, line: &mut Line, session: &Session) -> Result<(), Trouble> {
         if !line.record.learn(&session.points) {
             return Ok(());
@@ -370,7 +370,7 @@ impl Sender {
     }
 }
 
-/// Ends a session that nothing is sent on, once another VM waits for its place.
+/// Ends an idle session if another VM waits for its slot.
 async fn make_room(line: &mut Line) {
     match &mut line.session {
         Some(session) => session.is_in_the_way().await,

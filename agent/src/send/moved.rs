@@ -1,12 +1,12 @@
-//! Work with a holder that ends where the replica moves on.
+//! Cancels work with a holder when the replica moves.
 
 use landfall_proto::message::broker::Location;
 use tokio::sync::watch;
 
 use crate::send::session::Trouble;
 
-/// Does `work` with the node at `at`, and gives it up at once where the replica is heard to have moved on meanwhile: a
-/// dead node would otherwise be waited for until its connection is given up.
+/// Does `work` with the node at `at`, and cancels it as soon as the replica is reported to have moved. Otherwise a dead
+/// node would block the work until its connection times out.
 pub(super) async fn unless_moved<T>(
     mut heard: watch::Receiver<Option<Location>>,
     at: &Location,
@@ -17,7 +17,7 @@ pub(super) async fn unless_moved<T>(
         let newer = newer.ok().and_then(|heard| heard.clone());
         match newer {
             Some(to) => to,
-            // Nobody tells any more: the work alone decides.
+            // No more notices can come, so only the work ends the wait.
             None => std::future::pending().await,
         }
     };

@@ -34,7 +34,7 @@ pub struct Wrapper {
 }
 
 impl Wrapper {
-    /// One for a pass over a disk or spool.
+    /// A wrapper for one pass over a disk or spool.
     pub fn new(purpose: Purpose, compression: Compression) -> Self {
         Self { packer: Packer::new(compression), purpose }
     }

@@ -1,8 +1,8 @@
-//! Places for sessions at other nodes.
+//! Slots for sessions at other nodes.
 //!
 //! A session takes a stream of the one data connection between two nodes, and agents of the first release allow 32 of
-//! them. A VM keeps its session between two cycles only as long as no other one waits for a place there. So any number
-//! of VMs can be replicated from one node to one other.
+//! them. A VM keeps its session between two cycles only while no other VM waits for a slot there. So any number of VMs
+//! can be replicated from one node to one other.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,22 +11,21 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Sessions to one node at a time. The streams that are left serve a reversal's other direction and what repairs
-/// points.
+/// Sessions to one node at a time. The remaining streams serve a reversal's other direction and the repair of points.
 const PLACES: usize = 28;
 
-/// The places of this node's senders at every other node.
+/// The slots of this node's senders at every other node.
 #[derive(Clone, Debug, Default)]
 pub struct Places(Arc<Mutex<BTreeMap<SocketAddr, There>>>);
 
-/// Those at one node.
+/// The slots at one node.
 #[derive(Clone, Debug)]
 struct There {
     free: Arc<Semaphore>,
     waiting: watch::Sender<usize>,
 }
 
-/// A place that is taken until this is dropped.
+/// A slot that is taken until this is dropped.
 #[derive(Debug)]
 pub struct Place {
     _permit: Option<OwnedSemaphorePermit>,
@@ -50,8 +49,7 @@ impl Drop for Waits<'_> {
 }
 
 impl Places {
-    /// Waits for a place at the node whose data port is `address`. They are given in the order in which they were asked
-    /// for.
+    /// Waits for a slot at the node whose data port is `address`. Slots are granted first come, first served.
     pub async fn take(&self, address: SocketAddr) -> Place {
         let there = {
             let mut all = self.0.lock();
@@ -69,7 +67,7 @@ impl Places {
 }
 
 impl Place {
-    /// Done while another sender waits for a place there.
+    /// Completes when another sender waits for a slot at that node.
     pub async fn wanted(&mut self) {
         if self.waiting.wait_for(|count| *count > 0).await.is_err() {
             std::future::pending().await
@@ -99,7 +97,7 @@ mod tests {
         drop(taken.pop());
         let mut place = next.now_or_never().expect("the place that was given back");
         assert!(place.wanted().now_or_never().is_none());
-        // One that gives up does not wait any more.
+        // A cancelled wait no longer counts.
         drop(Box::pin(places.take(here)).now_or_never());
         assert!(place.wanted().now_or_never().is_none());
     }

@@ -1,13 +1,13 @@
-//! Making ready to capture: an index of what the holder has, by the cheapest way that is certain.
+//! Prepares a capture: gets an index of the holder's content in the cheapest reliable way.
 //!
 //! 1. The sender's own index of the point that the holder has newest: nothing is read or asked.
 //! 2. A comparison: this side's disks are hashed while the VM runs, the trees are compared, and what differs is marked
 //!    as not known, so that the capture finds it changed.
 //! 3. An empty replica: the disks are sent while the VM runs, and what was sent is what the holder has.
 //!
-//! In the last two the VM writes on meanwhile; whatever it changes, the capture finds against the index made here. Where
-//! its service tells of changes, a mark is set first: then the capture reads only what was written since. A VM
-//! that is stopped does not: where the whole of a disk is there, the capture need not read it again.
+//! In the last two cases the VM keeps writing, and the capture finds its changes against the index made here. If the VM
+//! service tracks changes, a mark is set first, and the capture reads only later writes. A stopped VM writes nothing:
+//! if the holder has a whole disk, the capture need not read it again.
 
 use std::ops::Range;
 
@@ -66,7 +66,7 @@ pub(super) async fn base(
     if let Some(fault) = fault_beside_untracked(report.fault.clone(), &sender.primary.excluded) {
         return Err(Trouble::Here(fault));
     }
-    // A first copy waits for its turn: it would take the line from those that are nearer to their first point.
+    // First copies queue, so that they take no bandwidth from those that are nearer to their first point.
     let copying = match session.newest {
         Some(_) => None,
         None => {
@@ -92,7 +92,7 @@ pub(super) async fn base(
     Ok((Base::Fuzzy(session.newest, scans), written))
 }
 
-/// Sends a disk, or compares it with what the holder has. Returns what to remember of its scan, where the index describes
+/// Sends a disk, or compares it with what the holder has. Returns what to remember of its scan, if the index describes
 /// all that it found.
 async fn make_ready(
     sender: &Sender,
@@ -106,7 +106,7 @@ async fn make_ready(
     let compared = compare(sender, session, &subject).await?;
     let (whole, base) = (compared.whole(), session.newest.map(|newest| newest.sequence));
     tracing::info!(vm = %sender.primary.vm.name, disk = %subject.disk.target, ?base, "compared");
-    // What the holder lists stays, and is not written into: what differs comes with the change set.
+    // Listed points are never overwritten: the differences come with the change set.
     if session.newest.is_some() || session.lists_points() {
         written.beside.push((subject.disk.target.clone(), compared.ranges));
     } else {
@@ -154,7 +154,7 @@ struct Compared {
 }
 
 impl Compared {
-    /// The scan, where the index describes all that it found.
+    /// The scan, if the index describes all that it found.
     fn whole(&self) -> Option<LastScan> {
         self.scan.filter(|_| self.ranges.is_empty())
     }
@@ -171,7 +171,7 @@ async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) 
     while let Some(question) = comparison.next_question() {
         let Question { node_bytes, first, count } = question;
         let reading = blocking(move || index.node_hashes(node_bytes.into(), first, count).map(|own| (index, own)));
-        // Both sides at once: each has to go through its index for what is asked.
+        // Both sides work in parallel: each must go through its index.
         let (theirs, read) = tokio::join!(hashes_there(session, disk, question, &mut theirs_end), reading);
         let (theirs, (read, own)) = (theirs?, read?);
         index = read;
@@ -194,9 +194,8 @@ async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) 
     Ok(Compared { ranges, scan })
 }
 
-/// The holder's hashes to `question`. A disk that has grown since its newest point is shorter there: what it does not
-/// have counts as unknown, which nothing is equal to. `end` is where its content is known to end, and is learned on the
-/// way.
+/// The holder's hashes for `question`. A disk that has grown since its newest point is shorter there; the missing part
+/// counts as unknown and equals nothing. `end` is the known end of the holder's content, which this call may update.
 async fn hashes_there(
     session: &mut Session,
     disk: &DiskSpec,
@@ -215,7 +214,7 @@ async fn hashes_there(
     Ok(hashes)
 }
 
-/// Hashes a disk into its fuzzy index; with what is to be remembered of it, where its file can tell of changes.
+/// Hashes a disk into its fuzzy index. Also returns the scan to remember, if the disk's file reveals changes.
 fn hash_disk(
     sender_folder: &SenderFolder,
     clock: &dyn Clock,
@@ -253,7 +252,7 @@ enum Pass {
 }
 
 /// Sends a running disk's content into a replica that has no point; the fuzzy index then describes what was sent.
-/// Returns what to remember of the scan, where it was one of everything.
+/// Returns what to remember of the scan, if it covered the whole disk.
 async fn fill(
     sender: &Sender,
     session: &mut Session,

@@ -1,5 +1,5 @@
-//! What a sender remembers between cycles and lives: the points that were acknowledged, and how the disks looked at the
-//! last scan. Losing it costs a comparison of hashes, never a full copy.
+//! What a sender remembers across cycles and restarts: the points that were acknowledged, and how the disks looked at
+//! the last scan. Losing it costs a comparison of hashes, never a full copy.
 
 use std::path::{Path, PathBuf};
 
@@ -25,9 +25,9 @@ pub struct Record {
     pub relationship: UnixMillis,
     /// Points that were acknowledged to this sender, oldest first.
     pub points: Vec<Point>,
-    /// Points that a holder listed and this sender did not send, oldest first: an earlier sender did.
+    /// Points that a holder listed and an earlier sender sent, oldest first.
     pub told: Vec<Point>,
-    /// The newest acknowledged content, with the root of each disk: what the indexes are named after.
+    /// The newest acknowledged content, with the root of each disk: the indexes are named after these roots.
     pub acknowledged: Option<PointContent>,
     /// The last scan of each disk, for skipping.
     pub scans: Vec<(DiskTarget, LastScan)>,
@@ -43,9 +43,9 @@ pub struct PointContent {
 }
 
 impl Record {
-    /// Reads the record in `folder`, and says whether it begins anew; an unreadable one counts as none. Of an earlier
-    /// relationship only what describes the disks is kept: its points are not this one's, and nobody may wait for them
-    /// or ask for them.
+    /// Reads the record in `folder`, and returns whether it begins anew. An unreadable record counts as none. A record
+    /// of an earlier relationship keeps only its description of the disks: nothing may wait or ask for that
+    /// relationship's points.
     pub fn load(folder: &Path, relationship: UnixMillis) -> (Self, bool) {
         let mut record = Self::read(folder).unwrap_or_default();
         let is_new = record.relationship != relationship;
@@ -62,7 +62,7 @@ impl Record {
         Self::decode(&std::fs::read(path(folder)).ok()?)
     }
 
-    /// The record whose file has these bytes; `None` where they are damaged. The first release wrote no checksum.
+    /// The record whose file has these bytes; `None` if they are damaged. The first release wrote no checksum.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let Some(rest) = bytes.strip_prefix(CHECKED) else { return codec::decode(bytes).ok() };
         let (check, body) = rest.split_first_chunk::<CHECK_BYTES>()?;
@@ -81,8 +81,8 @@ impl Record {
         durable::replace(&path(folder), &[CHECKED, blake3::hash(&body).as_bytes(), &body].concat())
     }
 
-    /// Takes in an acknowledged point that was made upon `base`. One that the holder is sure of covers those below it
-    /// that it was not sure of.
+    /// Records an acknowledged point that was built on `base`. A confirmed point also covers the unconfirmed points
+    /// before it.
     pub fn acknowledge(&mut self, point: Point, base: Option<Tip>, known: PointContent) {
         self.points.retain(|earlier| earlier.sequence < point.sequence);
         let below = self.points.last().map(|last| Tip { sequence: last.sequence, root: last.root });
@@ -92,7 +92,7 @@ impl Record {
             }
         }
         if point.state != PointState::Unconfirmed {
-            // What does not stay is part of this one: nobody lists it any more, and nobody may ask for it.
+            // A point that does not stay is folded into this one, and can no longer be listed or requested.
             self.points.retain(|earlier| earlier.stays);
             self.told.retain(|earlier| earlier.stays || earlier.sequence > point.sequence);
         }
@@ -101,9 +101,9 @@ impl Record {
         self.acknowledged = Some(known);
     }
 
-    /// Takes in the points that a holder lists; whether that was news. What was acknowledged here, or told before, is
-    /// not replaced by a point of another content under its number. Of a point with the same content the holder knows
-    /// better where it is now; that it is unreachable is its own view, and no news about the place.
+    /// Records the points that a holder lists; returns whether anything changed. A known point is never replaced by
+    /// other content under the same number. For the same content, the holder's location of the point wins, unless the
+    /// holder reports it as unreachable, which is only its own view.
     pub fn learn(&mut self, listed: &[Point]) -> bool {
         let before = (self.points.clone(), self.told.clone());
         for point in listed {
@@ -135,13 +135,13 @@ impl Record {
         known.map_or(self.relationship, |point| point.taken_at)
     }
 
-    /// The newest point that counts, and the newest of those after it that the holder was not sure of.
+    /// The newest point that counts, and the newest unconfirmed point after it.
     pub fn newest(&self) -> (Option<&Point>, Option<&Point>) {
         let counts = |point: &&Point| point.state != PointState::Unconfirmed;
         (self.points.iter().rfind(counts), self.points.last().filter(|point| !counts(point)))
     }
 
-    /// The highest number of a point that is known; 0 where none is.
+    /// The highest known point number, or 0.
     pub fn last(&self) -> u64 {
         self.points.iter().chain(&self.told).map(|point| point.sequence).max().unwrap_or(0)
     }
@@ -152,7 +152,7 @@ impl Record {
     }
 }
 
-/// As many as a replica can be asked to keep: older ones are de-listed wherever they are.
+/// Keeps as many points as a replica can be asked to keep: no node lists older ones.
 fn retain_newest(points: &mut Vec<Point>) {
     points.drain(..points.len().saturating_sub(POINTS_TOLD));
 }

@@ -1,5 +1,5 @@
-//! A replicated VM whose disks, adapters or command changed: the replica's cluster learns it first, then this one
-//! commits it, and the sender goes on with what the VM is now.
+//! Follows changes of a replicated VM's disks, adapters or command. The replica's cluster is notified first, then this
+//! cluster commits the change, and the sender continues with the new description.
 //!
 //! A grown disk grows the replica; an added one is copied beside the change sets; a removed one is not in later points.
 //! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
@@ -15,7 +15,7 @@ use crate::send::senders::Senders;
 use landfall_api::events::Happening;
 
 impl Senders {
-    /// Tells and commits what changed in VMs that this node sends, each in a task of its own.
+    /// Reports and commits what changed in VMs that this node sends, each in a task of its own.
     pub(crate) fn reconcile_shapes(&self, state: &State) {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
@@ -75,9 +75,9 @@ fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
     now.disks.iter().any(|disk| bytes_of(before, &disk.target).is_some_and(|before| disk.bytes < before))
 }
 
-/// Why the images of a VM are not followed: one that was raw under the same name is said to be another now. On the node
-/// that the VM comes from its service knows better than to ask the image; the one that it has moved to can have asked it,
-/// and a guest decides what it says.
+/// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
+/// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
+/// does not probe.
 pub(super) fn turned(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     let was_raw = |image: &&LaunchImage| {
         let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
@@ -92,7 +92,7 @@ pub(super) fn turned(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     )))
 }
 
-/// What happened to the disks, in words; `None` where nothing did.
+/// What happened to the disks, in words; `None` if nothing did.
 fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
     let mut phrases = Vec::new();
     for disk in &now.disks {

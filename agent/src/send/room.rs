@@ -1,4 +1,4 @@
-//! The room that senders take of the data folder, where the agent's own state lies too: they never take the last of it.
+//! Keeps senders from filling the data folder, which also holds the agent's own state.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 /// and writes it anew beside itself now and then.
 pub const ROOM_KEPT: u64 = 128 << 20;
 
-/// How long a lack of room is believed without another look at the disks: each look may stop the VM, but their changes may
-/// have become fewer meanwhile.
+/// How long a lack of room is assumed to last without a new scan. Each scan may stop the VM, but the changes may have
+/// shrunk meanwhile.
 const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
 
 /// The name of a spool in the folder of its sender.
 pub const SPOOL: &str = "spool";
 
-/// What an index has for each block of a disk, and before all of them.
+/// The size of an index's entry for one block, and of its header.
 const INDEX_ENTRY_BYTES: u64 = 32;
 const INDEX_HEAD_BYTES: u64 = 4096;
 
@@ -33,7 +33,7 @@ struct Lack {
     since: Time,
 }
 
-/// What the senders of one VM know of the room that they need. Clones share it.
+/// The room that the senders of one VM are known to need. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Room {
     lack: Arc<Mutex<Option<Lack>>>,
@@ -45,7 +45,7 @@ impl Room {
         *self.lack.lock() = Some(Lack { needed, since });
     }
 
-    /// Refuses where there is still less room in `folder` than a change set needed.
+    /// Refuses if there is still less room in `folder` than a change set needed.
     pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
         let mut lack = self.lack.lock();
         let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
@@ -58,7 +58,7 @@ impl Room {
     }
 }
 
-/// Refuses where there is no room in `folder` for another index of the disk `target`.
+/// Refuses if there is no room in `folder` for another index of the disk `target`.
 pub fn check_index(folder: &Path, target: &DiskTarget, disk_bytes: u64) -> Result<(), Refusal> {
     let needed = INDEX_HEAD_BYTES + disk_bytes.div_ceil(BLOCK_BYTES) * INDEX_ENTRY_BYTES;
     let free = free_bytes(folder)?;
@@ -68,8 +68,8 @@ pub fn check_index(folder: &Path, target: &DiskTarget, disk_bytes: u64) -> Resul
     Err(no_room(folder, &format!("the index of disk '{target}'"), free, needed, ROOM_KEPT))
 }
 
-/// Removes the spools below `senders` that were never completed: they describe no instant. Where too little room is left
-/// all the same, the complete ones go too, and another instant is taken. Blocks.
+/// Removes the spools below `senders` that were never completed: they describe no instant. If there is still too little
+/// room, the complete ones go too, and another instant is taken. Blocks.
 pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
     let failed = |error| durable::fault("list", senders, &error);
     let entries = match std::fs::read_dir(senders) {

@@ -38,17 +38,17 @@ use landfall_vm::instant::{Asked, Instant, View};
 use landfall_vm::service::{Image, ImageFormat, VmRole, fault_beside_untracked};
 use landfall_vm::standstill::Standstill;
 
-/// The file that says what a seed is.
+/// The file that describes a seed.
 const NOTE: &str = "seed";
 /// Where the hashes are until the seed is complete.
 const INDEXES: &str = "seed.indexes";
 const TITLE: &str = "landfall-seed 1 ";
 /// The longest note that is read: 128 disks take a tenth of it.
 const NOTE_MAX: u64 = 1 << 20;
-/// What is written at once where a disk became zero.
+/// The zeroes for one write over a range that became zero.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// What a seed is.
+/// The description of a seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seed {
@@ -75,7 +75,7 @@ pub struct SeedDisk {
 }
 
 impl Seed {
-    /// The disks as they are told between agents.
+    /// The disks in the form that agents exchange.
     pub fn files(&self) -> Vec<(String, u64, Root)> {
         self.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root.0)).collect()
     }
@@ -266,7 +266,7 @@ impl Writing {
         Ok(seed)
     }
 
-    /// Removes what is no seed. What cannot be removed is replaced by the next export into this folder.
+    /// Removes an incomplete seed. Whatever remains is replaced by the next export into this folder.
     fn clear(&self) {
         let _ = fs::remove_dir_all(self.folder.join(INDEXES));
         for disk in &self.disks {
@@ -317,7 +317,7 @@ async fn take(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf) -> Re
     .await
 }
 
-/// The images of a seed, where it is one of `vm` and fits its disks.
+/// The images of a seed, if it belongs to `vm` and fits its disks.
 fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
     if seed.vm != vm {
         let message = format!("the seed is of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);

@@ -35,10 +35,10 @@ use crate::send::unfollowed::Unfollowed;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::PassedOver;
 
-/// How often roles are looked at without being told of a change.
+/// How often roles are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long another node may take to tell what it has sent of a VM.
+/// How long another node may take to report what it has sent of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
 
 /// How long a question to a CAP on a user's behalf may take.
@@ -56,7 +56,7 @@ pub struct Senders {
     transfers: Transfers,
     copies: Transfers,
     limits: Limits,
-    /// Of each VM that was sent from here: a sender that follows another must take turns with what that left running.
+    /// The folder of each VM that was sent from here: a new sender takes turns with work that the old one left running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
     tallies: Tallies,
 }
@@ -120,12 +120,12 @@ impl Senders {
         &self.node
     }
 
-    /// Whether nothing is being committed about a VM, from now until [`Senders::end_step`].
+    /// Reserves a VM for one commit until [`Senders::end_step`]; `false` if a commit is under way.
     pub(crate) fn begin_step(&self, vm: VmId) -> bool {
         self.claiming.lock().insert(vm)
     }
 
-    /// What could not be followed of how VMs changed.
+    /// The changes of VMs that could not be followed.
     pub(crate) fn unfollowed(&self) -> &Unfollowed {
         &self.unfollowed
     }
@@ -134,7 +134,7 @@ impl Senders {
         self.claiming.lock().remove(&vm);
     }
 
-    /// Commits what this node's part has become, each VM in a task of its own: a commit may take as long as a failover.
+    /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
     fn reconcile_roles(&self, state: &State) {
         let now = self.node.outside.clock.now();
         let view = self.node.view.borrow().clone();
@@ -157,8 +157,8 @@ impl Senders {
         }
     }
 
-    /// Commits `step` of this node in sending a VM, and `otherwise` where the owner does not hold the present sender
-    /// for down.
+    /// Commits this node's `step` in sending a VM, or `otherwise` if the owner does not consider the present sender
+    /// down.
     async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
         let (vm, name) = (primary.vm.id, &primary.vm.name);
         let commit = |step| {
@@ -193,7 +193,7 @@ impl Senders {
     /// Starts the senders that this node should run, and ends the others.
     fn reconcile_senders(&self, state: &State) {
         let mut running = self.running.lock();
-        // What a sender has said of itself outlives it, where only its instructions have changed.
+        // A sender's figures survive its restart if only its instructions have changed.
         let mut ended = BTreeMap::new();
         running.retain(|vm, sender| {
             let same = state.primaries.get(vm).is_some_and(|primary| {
@@ -268,7 +268,7 @@ impl Senders {
         self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
     }
 
-    /// Where this node keeps what it remembers as the sender of `vm`, also when it is that no longer.
+    /// The folder of this node's sender of `vm`, even if this node no longer sends it.
     pub(crate) fn folder(&self, vm: VmId) -> PathBuf {
         self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
     }
@@ -284,7 +284,7 @@ impl Senders {
         Ok(BrokerClient::new(self.node.calls.clone(), to.clone(), agents))
     }
 
-    /// Takes in that a peer says where a replica is now. Only a hint: the receiver there checks epochs.
+    /// Records a peer's notice of a replica's new location. It is only a hint: the receiver checks epochs.
     pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
         let running = self.running.lock();
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
@@ -303,14 +303,14 @@ impl Senders {
         }
     }
 
-    /// Lets the next change set of a VM be taken at once.
+    /// Lets the next change set of a VM be taken immediately.
     pub fn hurry(&self, vm: VmId) {
         if let Some(sender) = self.running.lock().get(&vm) {
             sender.hurry.notify_one();
         }
     }
 
-    /// Takes in that a peer goes on taking what it had paused: the sender need not wait for its next try.
+    /// Wakes the sender when a peer resumes a paused replica, so that it need not wait for its next try.
     pub fn resumed(&self, from: &Fqdn, vm: VmId) {
         if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.nudge.notify_one();
@@ -398,7 +398,7 @@ impl Senders {
         frequency: Frequency,
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
-        // By an older cluster's rule every placement takes over.
+        // In an older cluster every placement takes over.
         let peer = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
         self.placed(to, vm, (frequency, recovery_points), peer >= Level(2)).await
     }
@@ -428,7 +428,7 @@ impl Senders {
         broker.locate(primary.vm.id, broker.position(), BROKER_DEADLINE).await
     }
 
-    /// Tells a primary's CAP that the relationship is over.
+    /// Notifies a primary's CAP that the relationship is over.
     pub async fn give_up(&self, primary: &Primary) -> Result<(), Refusal> {
         self.broker(&self.node.state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
     }

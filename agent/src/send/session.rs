@@ -29,10 +29,10 @@ use landfall_replica::image::Question;
 use landfall_replica::image::tree::Hash;
 
 /// How long the other side may take to answer, or to take one more frame. Staging a large change set and syncing it on
-/// a slow disk fits; a holder that is silent for longer is as good as gone.
+/// a slow disk fits; a holder that is silent for longer counts as gone.
 const STALL: Duration = Duration::from_secs(60);
 
-/// How long a node may take to take a session up.
+/// How long a node may take to accept a session.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Answers that wait to be read: more than one is always the end of the session.
@@ -43,7 +43,7 @@ const ANSWERS: usize = 4;
 pub enum Trouble {
     /// The replica is received elsewhere.
     Moved(Box<Location>),
-    /// This node does not receive it, and does not know who does.
+    /// This node does not receive the replica, and does not know the holder.
     NotHere,
     /// The other side refused.
     Refused(Refusal),
@@ -109,12 +109,12 @@ pub struct Session {
     pub comparable: bool,
     /// The points that the holder lists.
     pub points: Vec<Point>,
-    /// Whether the holder was sure that it still is the holder.
+    /// Whether the holder confirmed that it still is the holder.
     pub confirmed: bool,
     meter: Meter,
 }
 
-/// What a session counts its bytes with, and waits by.
+/// A session's byte counter and rate limit.
 #[derive(Clone)]
 pub struct Meter {
     /// Counts.
@@ -134,7 +134,7 @@ async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) ->
 }
 
 impl Session {
-    /// Whether the holder has points of its own, whatever it says is its newest content.
+    /// Whether the holder has points of its own, whatever it reports as its newest content.
     pub fn lists_points(&self) -> bool {
         self.points.iter().any(|point| point.state != PointState::Unreachable)
     }
@@ -182,7 +182,7 @@ impl Session {
         Ok(Self { stream, _link: link, place, answers, newest, staged, comparable, points, confirmed, meter })
     }
 
-    /// Done while another VM waits for this one's place at the other node.
+    /// Completes when another VM waits for this session's slot at the other node.
     pub async fn is_in_the_way(&mut self) {
         self.place.wanted().await;
     }
@@ -197,8 +197,8 @@ impl Session {
         }
     }
 
-    /// Sends one extent: of a change set that has begun, whose sender gives its place up in `turn`, or of what fills a
-    /// replica that has no point yet.
+    /// Sends one extent, either of a begun change set or to fill a replica that has no point yet. A change set yields
+    /// its transfer slot through `turn`.
     pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), Trouble> {
         self.write(parcel.frame, parcel.content, turn).await
     }
@@ -212,7 +212,7 @@ impl Session {
         }
     }
 
-    /// Ends it; the point, and whether the holder was sure that it still is the holder.
+    /// Ends the change set. Returns the point, and whether the holder confirmed that it still is the holder.
     pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), Trouble> {
         self.send(&DataRequest::End { extents }).await?;
         match self.answer().await? {
@@ -221,7 +221,7 @@ impl Session {
         }
     }
 
-    /// Goes away in peace.
+    /// Closes the session cleanly.
     pub async fn bye(mut self) {
         drop(self.send(&DataRequest::Bye).await);
         drop(self.stream.shutdown().await);
@@ -232,7 +232,7 @@ impl Session {
         self.write(frame.into(), 0, None).await
     }
 
-    /// Writes one frame, in pieces where a limit holds it back.
+    /// Writes one frame, in pieces if a limit applies.
     async fn write(&mut self, mut frame: Bytes, mut content: u64, mut turn: Option<&mut Turn>) -> Result<(), Trouble> {
         while !frame.is_empty() {
             if let Some(turn) = turn.as_deref_mut() {
@@ -250,7 +250,7 @@ impl Session {
         Ok(())
     }
 
-    /// Writes a piece of a frame once it may. Waiting for that is no stall.
+    /// Writes a piece of a frame after `wait`, which does not count as a stall.
     async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), Trouble> {
         let Self { stream, answers, .. } = self;
         let written = async {
@@ -276,7 +276,7 @@ impl Session {
     }
 }
 
-/// Does `work` unless the other side has something to say first: during a change set that is a refusal.
+/// Does `work` unless the other side answers first. During a change set, an answer is a refusal.
 async fn unless_answered<T>(
     answers: &mut mpsc::Receiver<Result<DataAnswer, String>>,
     work: impl Future<Output = Result<T, Trouble>>,

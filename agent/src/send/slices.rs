@@ -1,9 +1,9 @@
 //! A disk of a VM that may run, read without one instant: as its image, or in short instants one after the other.
 //!
-//! Where the VM's process keeps parts of an image in memory, the file says nothing certain: its VM service shows the disk
-//! at an instant. To hold one for as long as a whole disk takes would keep others from the VM, a migration above all. So
-//! the disk is read in slices, each in an instant of its own, with a pause between two; and at half speed, because the
-//! guest's own writes wait for the same disk. What is written meanwhile is found by the mark that was set before.
+//! If the VM's process caches parts of an image, the file is unreliable, so the VM service shows the disk at an
+//! instant. One instant for a whole disk would block other work on the VM, above all a migration. So each slice has its
+//! own instant, with a pause after it. Reading runs at half speed, because the guest's writes wait for the same disk.
+//! The mark that was set beforehand finds what is written meanwhile.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ use landfall_vm::standstill::Standstill;
 
 /// For how long a slice is read. It is held for two seconds more, so that a read that has begun can end.
 const READ_FOR: Duration = Duration::from_secs(8);
-/// The pause between two slices, in which whoever waits for the VM gets it.
+/// The pause between two slices, in which other programs can get the VM.
 const BETWEEN: Duration = Duration::from_millis(300);
 /// How often a read is tried, each time in a new instant.
 const TRIES: u32 = 4;
-/// The pause before a VM that somebody else works on is asked for again, and how often: for an hour.
+/// The pause between requests for a busy VM, and their number: together an hour.
 pub(super) const BUSY_PAUSE: Duration = Duration::from_secs(2);
 pub(super) const BUSY_TRIES: u32 = 1800;
 /// Pauses shorter than this are saved up: a timer is no finer.
@@ -105,7 +105,7 @@ pub(super) enum Reading {
 }
 
 impl Reading {
-    /// The image's stamp, where it has one that tells of changes.
+    /// The image's stamp, if it has one that reveals changes.
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match self {
             Self::Image(source) => source.stamp(),
@@ -113,7 +113,7 @@ impl Reading {
         }
     }
 
-    /// Lets go of the VM: the next instant can be taken.
+    /// Releases the VM, so that the next instant can be taken.
     pub fn close(self) {
         if let Self::Slices(slices) = &self {
             slices.end(&mut slices.now.lock());
@@ -154,7 +154,7 @@ struct Slice {
     source: Source,
     standstill: Standstill,
     until: Time,
-    /// For how long the guest is still to have the disk for itself.
+    /// The remaining time in which the guest has the disk to itself.
     owed: Duration,
 }
 
@@ -163,7 +163,7 @@ impl Slices {
         self.instants.runtime.block_on(async { sleep(pause).await });
     }
 
-    /// Reads in the present slice, or in a new one where that is over. One read at a time: the guest is to have its share.
+    /// Reads in the present slice, or in a new one if that is over. One read at a time leaves the guest its share.
     fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let (mut now, mut tries) = (self.now.lock(), 0);
         loop {
@@ -201,7 +201,7 @@ impl Slices {
         let Instants { service, clock, runtime, states, vm, disk } = &self.instants;
         let mut tries = 0;
         let (standstill, instant) = loop {
-            // This thread outlives its sender, and whoever pauses a VM wants it for another program.
+            // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
                 return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
             }
@@ -222,7 +222,7 @@ impl Slices {
         }
     }
 
-    /// Ends the present slice. Whether it has held does not matter: what was read in several is no instant.
+    /// Ends the present slice. It need not have held: data from several slices is no single instant anyway.
     fn end(&self, now: &mut Option<Slice>) {
         let Some(Slice { source, standstill, .. }) = now.take() else { return };
         drop(source);
@@ -234,7 +234,7 @@ impl Slices {
 
 impl Drop for Slices {
     fn drop(&mut self) {
-        // Where a pass has failed the VM is let go all the same.
+        // The VM is released even if a pass has failed.
         let _within = self.instants.runtime.enter();
         drop(self.now.lock().take());
     }

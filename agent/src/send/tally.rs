@@ -1,7 +1,7 @@
 //! What each sender of this node counts in the monitoring window, kept beside its indexes.
 //!
-//! A restart of the agent goes on counting. The file is written without waiting for the disk: after a power cut the
-//! last cycles may be missing from the statistics, which nothing is decided by.
+//! Counting continues after a restart of the agent. The file is not synced, so a power cut may lose the last cycles. No
+//! decision depends on the statistics.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,11 +31,11 @@ struct Kept {
     sender: SenderEpoch,
     /// What it counted; `None` until it has begun.
     statistics: Option<Statistics>,
-    /// The wish to compare both sides that was carried out last.
+    /// The last resync request that was carried out.
     resynced: Option<Position>,
     /// What this node has sent in this relationship, whichever its sender's epoch.
     traffic: Traffic,
-    /// What other nodes have, as far as they could be asked.
+    /// What other nodes have sent, as far as they answered.
     elsewhere: Traffic,
 }
 
@@ -64,7 +64,7 @@ impl Tally {
         }
     }
 
-    /// Goes on with what an earlier life of the agent counted, where that was the same sender.
+    /// Restores the counts from before the agent's restart, if they belong to the same sender.
     pub async fn load(&self, folder: &Path) {
         if std::mem::replace(&mut *self.loaded.lock(), true) {
             return;
@@ -84,7 +84,7 @@ impl Tally {
         }
     }
 
-    /// Writes it, so that the next life of the agent goes on with it. A failure costs statistics only.
+    /// Saves the counts for the agent's next start. A failure costs only statistics.
     pub async fn save(&self, folder: &Path) {
         let (kept, path) = (self.kept.lock().clone(), folder.join(FILE));
         let saved = blocking(move || {
@@ -125,24 +125,24 @@ impl Tally {
         kept.traffic.and(kept.elsewhere)
     }
 
-    /// Takes in what other nodes say that they have sent; one that does not answer this time may have before.
+    /// Records the traffic that other nodes report; a node that is silent now may have answered before.
     pub fn sent_elsewhere(&self, traffic: Traffic) {
         let mut kept = self.kept.lock();
         kept.elsewhere = most(kept.elsewhere, traffic);
     }
 
-    /// Whether an operator's wish at `position` is still to be carried out.
+    /// Whether an operator's resync request at `position` is still to be carried out.
     pub fn is_to_resync(&self, position: Position) -> bool {
         self.kept.lock().resynced.is_none_or(|done| done < position)
     }
 
-    /// Notes that the wish at `position` is carried out.
+    /// Records that the resync request at `position` is carried out.
     pub fn resynced(&self, position: Option<Position>) {
         let mut kept = self.kept.lock();
         kept.resynced = kept.resynced.max(position);
     }
 
-    /// Begins a new window where a boundary has passed; what was counted in the one before.
+    /// Begins a new window if a boundary has passed, and returns the counts of the previous one.
     fn roll(&self, now: UnixMillis, window: Window) -> Option<Statistics> {
         let mut kept = self.kept.lock();
         let Some(statistics) = kept.statistics else {
@@ -167,7 +167,7 @@ fn most(one: Traffic, other: Traffic) -> Traffic {
     Traffic { sent_bytes: one.sent_bytes.max(other.sent_bytes), wire_bytes: one.wire_bytes.max(other.wire_bytes) }
 }
 
-/// What an earlier life of the agent wrote into `folder` that this node had sent since `relationship` began. Blocks.
+/// The traffic since `relationship` began, as the agent saved it in `folder`. Blocks.
 fn traffic_in(folder: &Path, relationship: UnixMillis) -> Traffic {
     let read = std::fs::read(folder.join(FILE)).unwrap_or_default();
     let kept = codec::decode::<Kept>(&read).ok().filter(|kept| kept.relationship == relationship);
@@ -179,7 +179,7 @@ fn traffic_in(folder: &Path, relationship: UnixMillis) -> Traffic {
 pub struct Tallies(Arc<Mutex<BTreeMap<VmId, Tally>>>);
 
 impl Tallies {
-    /// The tally of the sender that `primary` names; another one's is not gone on with.
+    /// The tally of the sender that `primary` names. Another sender's tally is not continued.
     pub fn of(&self, primary: &Primary) -> Tally {
         let mut tallies = self.0.lock();
         let known = tallies.get(&primary.vm.id).filter(|tally| {
@@ -227,7 +227,7 @@ impl Tallies {
         kept.statistics = Some(Statistics { since: now, until, ..Statistics::default() });
     }
 
-    /// Begins new windows where a boundary has passed. What was counted before survives as an event, as in Hyper-V.
+    /// Begins new windows if a boundary has passed. What was counted before survives as an event, as in Hyper-V.
     pub fn roll(&self, node: &Node, state: &State) {
         let settings = state.resolved_settings();
         let now = node.outside.clock.wall();

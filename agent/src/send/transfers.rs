@@ -1,8 +1,7 @@
-//! How many senders of this node transfer at once: `maximum_active_transfers`, as it stands at the moment.
+//! Limits this node's concurrent transfers to the current `maximum_active_transfers`.
 //!
-//! A change set may take long: the line is slow, or the VM's own limit is low. As many of them as there are places
-//! would keep every other VM from its cycles, so that who has had his turn makes room for whoever waits, and goes on in
-//! turn.
+//! A change set may take long on a slow line or under a low limit. If such transfers held every slot, no other VM could
+//! finish a cycle. So a transfer yields its slot after a turn if others wait, and queues again.
 //!
 //! Control traffic never waits for a transfer: it has a socket of its own. A session that waits for its turn stays
 //! open, because QUIC's keep-alive goes on.
@@ -14,11 +13,11 @@ use landfall_proto::seam::{Clock, Time};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long a transfer keeps its place while others wait for one: long enough to fill a line, and short enough that
-/// even a dozen that wait are all heard well within the shortest interval, 30 s.
+/// How long a transfer keeps its slot while others wait: long enough to fill a line, and short enough to serve a dozen
+/// waiting senders well within the shortest interval, 30 s.
 const TURN: Duration = Duration::from_secs(2);
 
-/// The places for transfers.
+/// The slots for transfers.
 #[derive(Clone, Debug)]
 pub struct Transfers {
     places: Arc<Semaphore>,
@@ -26,37 +25,37 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// `limit` places.
+    /// `limit` slots.
     pub fn new(limit: usize) -> Self {
         Self { places: Arc::new(Semaphore::new(limit)), granted: Arc::new(Mutex::new(limit)) }
     }
 
-    /// Makes it `limit` places. Transfers under way go on; fewer places take effect as they end.
+    /// Sets the number of slots. Running transfers continue; a lower limit takes effect as they end.
     pub fn set_limit(&self, limit: usize) {
         let mut granted = self.granted.lock();
         if limit > *granted {
             self.places.add_permits(limit - *granted);
             *granted = limit;
         } else {
-            // Only free places can be withdrawn now; the next call withdraws what has become free meanwhile.
+            // Only free slots can be withdrawn now; the next call withdraws what has become free meanwhile.
             *granted -= self.places.forget_permits(*granted - limit);
         }
     }
 
-    /// Waits for a place, which is free again when the permit is dropped.
+    /// Waits for a slot, which is free again when the permit is dropped.
     pub async fn enter(&self) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
         Arc::clone(&self.places).acquire_owned().await.ok()
     }
 
-    /// Waits for a place that is given up in turn.
+    /// Waits for a slot that is yielded after each turn.
     pub async fn turn(&self, clock: Arc<dyn Clock>) -> Turn {
         let place = self.enter().await;
         Turn { transfers: self.clone(), place, since: clock.now(), clock }
     }
 }
 
-/// A place that is given up in turn.
+/// A slot that is yielded after each turn.
 #[derive(Debug)]
 pub struct Turn {
     transfers: Transfers,
@@ -66,12 +65,12 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Lets those go first who wait, where this one's time is over; without anybody who waits it goes on at once.
+    /// Yields the slot if this turn is over. If no sender waits, the transfer continues immediately.
     pub async fn renew(&mut self) {
         if self.place.is_some() && self.clock.now().since(self.since) < TURN {
             return;
         }
-        // Places are given in the order in which they were asked for.
+        // Slots are granted first come, first served.
         self.place = None;
         self.place = self.transfers.enter().await;
         self.since = self.clock.now();

@@ -7,12 +7,12 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
-/// Why what changed in VMs could not be committed when that was tried last, one refusal a VM that this node sends.
+/// For each VM that this node sends, why the last commit of its changed description failed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unfollowed(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
 impl Unfollowed {
-    /// Notes how a try ended; whether it is news that it failed so.
+    /// Records how a try ended; returns whether this failure is new.
     pub(crate) fn record(&self, vm: VmId, ended: &Result<(), Refusal>) -> bool {
         let before = match ended {
             Ok(()) => self.0.lock().remove(&vm),
@@ -21,8 +21,7 @@ impl Unfollowed {
         ended.as_ref().is_err_and(|refusal| before.is_none_or(|before| before.code != refusal.code))
     }
 
-    /// What is in the way where the sender says `fault`: that a disk has grown is nothing to worry about unless this
-    /// cannot be followed.
+    /// The real cause behind the sender's `fault`. A grown disk is a problem only if the change cannot be followed.
     pub(crate) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
         let grown = Code::of(&fault) == Some(Code::DiskGrowing);
         self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)

@@ -8,7 +8,7 @@ use landfall_vm::service::VmRole;
 
 use crate::node::Node;
 
-/// How often the VMs are checked: whoever has disabled replication waits for it.
+/// How often the VMs are checked: an operator who has disabled replication waits for it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs as long as the node is a member, if its VM service tracks anything.

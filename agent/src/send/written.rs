@@ -1,5 +1,5 @@
-//! Taking the instant of a change set: what was written since the holder's newest point is asked for, and where the VM
-//! service does not know it, found out without holding the VM for long.
+//! Takes the instant of a change set. The VM service is asked for the writes since the holder's newest point. If it
+//! does not know them, a search finds them without holding the VM for long.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// What is to be read of `disk`, where the VM service says that `changed` was written since the mark.
+    /// What is to be read of `disk`, if the VM service reports that `changed` was written since the mark.
     pub(super) fn of(&self, disk: &DiskSpec, changed: Vec<Range<u64>>) -> Vec<Range<u64>> {
         let mut ranges = Ranges::new(disk.bytes);
         let beside = self.beside.iter().filter(|(target, _)| *target == disk.target);
@@ -83,8 +83,8 @@ fn mark_of(tip: Option<Tip>) -> Option<Mark> {
     tip.map(|tip| Mark(tip.root))
 }
 
-/// Has the VM service of `node` remember this moment, before disks of `vm` are read in slices; nothing where images are
-/// read. The mark of `newest`, which the holder has, stays.
+/// Has the VM service of `node` set a mark before disks of `vm` are read in slices; does nothing if images are read.
+/// The mark of `newest`, the holder's point, stays.
 pub(super) async fn set_mark(node: &Node, vm: VmId, newest: Option<Tip>) -> Result<Option<Mark>, Refusal> {
     if !node.vms.abilities().await?.reads_by_instants {
         return Ok(None);
@@ -186,7 +186,7 @@ impl Sender {
         self.figures.send_modify(|figures| figures.reading.0.read_whole = Some(whole));
     }
 
-    /// Takes an instant. After disks were read for it, it is worth waiting until others are done with the VM.
+    /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
     async fn begin(&self, asked: Asked, patient: bool) -> Result<(Standstill, Instant), Refusal> {
         let mut tries = if patient { BUSY_TRIES } else { 1 };
         loop {
@@ -199,7 +199,7 @@ impl Sender {
         }
     }
 
-    /// Whether what is reported as written is to be held against the disks.
+    /// Whether the reported writes are due to be checked against the disks.
     async fn is_check_due(&self, instant: &Instant) -> Result<bool, Refusal> {
         if instant.views.iter().all(|view| !view.is_tracked()) {
             return Ok(false);
@@ -212,7 +212,7 @@ impl Sender {
         .await
     }
 
-    /// Whether all of a disk would have to be read at this instant although its changes are known as a rule.
+    /// Whether a normally tracked disk would have to be read whole at this instant.
     fn must_be_searched(&self, instant: &Instant, disk: &DiskSpec) -> bool {
         let view = instant.views.iter().find(|view| view.target == disk.target);
         view.is_some_and(|view| !view.is_tracked())
@@ -220,9 +220,9 @@ impl Sender {
             && !self.sender_folder.is_untracked(&disk.target)
     }
 
-    /// Finds out what differs from the sender's own indexes: in slices, so that others can have the VM meanwhile. What is
-    /// written from this instant on is asked for afterwards. With `check` all disks are read, and what differs is held against
-    /// what was reported.
+    /// Finds what differs from the sender's own indexes, in slices, so that others can use the VM meanwhile. Writes
+    /// after this instant are requested afterwards. With `check`, all disks are read, and the differences are compared
+    /// with the reported writes.
     async fn search(
         &self,
         (standstill, instant): (Standstill, Instant),
