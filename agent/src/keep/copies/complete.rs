@@ -1,8 +1,7 @@
-//! The holder's part: what must be so before a point is listed and acknowledged (R13).
+//! The holder's part: the conditions for listing and acknowledging a point (R13).
 //!
-//! What is staged whole here may have been acknowledged: by this node, or by the one that held the replica before. So a
-//! holder completes it in the whole in-sync set before anything else, as soon as it holds the replica, whether or not
-//! the primary asks for anything: a failover finds it listed.
+//! A fully staged change set may have been acknowledged, by this node or the previous holder. So a new holder first
+//! completes it in the whole in-sync set, even if the primary asks for nothing. A failover then finds it listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,21 +26,21 @@ use landfall_replica::folder::ReplicaStore;
 /// How often replicas that this node has just come to hold are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after a look that did not succeed: each may keep a sender waiting for as long as a copy does not answer.
+/// The pause after a failed check: each check may keep a sender waiting while a copy does not answer.
 const REST: Duration = Duration::from_secs(2);
 
-/// How often a session looks whether a joining node has got the last part of its copy.
+/// How often a session checks whether a joining node has got the last part of its copy.
 const THAW_CHECK: Duration = Duration::from_millis(5);
 
 /// Whether a point may be acknowledged as far as its sender is concerned.
 pub type Allowed<'a> = &'a (dyn Fn() -> Result<(), Refusal> + Sync);
 
-/// What this node has settled of a replica: at which assignment, and with whom.
+/// The assignment and the members with which this node last reconciled a replica.
 type Settled = (Epoch, BTreeSet<MemberId>);
 
 impl Receiver {
-    /// Completes what is staged whole in `store`: every node of the in-sync set has it, or has left the set by commit;
-    /// then it is applied and listed here, and the others are told to. `own` is how long staging took here.
+    /// Completes the fully staged change set in `store`. Once each node of the in-sync set has it or has left the set
+    /// by commit, it is applied and listed here, and the others are asked to follow. `own` is the local staging time.
     pub(crate) fn complete(
         &self,
         handle: &Handle,
@@ -52,7 +51,7 @@ impl Receiver {
         allowed: Allowed<'_>,
     ) -> Result<Point, Refusal> {
         let log = store.staged_log();
-        // What is being applied already was staged by all before that began.
+        // A change set that is already being applied was staged by all nodes.
         let gathered = log.as_ref().map(|log| passing.gather(store, log, own));
         handle.block_on(self.claim_point(of, gathered.as_ref(), allowed))?;
         let point = self.apply_staged(of.0, store);
@@ -83,8 +82,8 @@ impl Receiver {
         others.iter().filter_map(|member| state.members.get(member)).map(|member| member.node.clone()).collect()
     }
 
-    /// Makes sure, by commit where it is needed, that a point may be acknowledged: that this node is the holder, and
-    /// that whoever is thought to have everything has this, too.
+    /// Ensures, by a commit if needed, that a point may be acknowledged: this node is the holder, and every node that
+    /// counts as in sync has the point.
     async fn claim_point(
         &self,
         (vm, epoch): (VmId, Epoch),
@@ -108,7 +107,7 @@ impl Receiver {
         allowed()
     }
 
-    /// Takes a copy out of the in-sync set that does not have what is about to be acknowledged.
+    /// Removes a copy from the in-sync set because it lacks the point that is about to be acknowledged.
     async fn leave(&self, vm: VmId, epoch: Epoch, member: MemberId, why: Option<&Refusal>) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Leave { vm, epoch, member }).await?;
         let state = self.node.state();
@@ -119,8 +118,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// The store of an admitted session, once nobody wants nothing new to come: a node that joins the in-sync set does
-    /// so for the last part of its copy. Past [`COPY_PATIENCE`] it has to begin that anew; a hand-over is not cut
+    /// The store of an admitted session, once no other node has frozen it. A node that joins the in-sync set freezes it
+    /// for the last part of its copy, and must restart that part after [`COPY_PATIENCE`]. A replica transfer is not cut
     /// short.
     pub(crate) fn thawed<'a>(&self, handle: &Handle, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
         let begun = Instant::now();
@@ -139,7 +138,7 @@ impl Receiver {
         }
     }
 
-    /// Settles each replica that this node comes to hold, until the task is dropped.
+    /// Reconciles each replica that this node comes to hold, until the task is dropped.
     pub async fn reconcile_held(self) {
         let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
         let mut states = self.node.consensus.watch_state();

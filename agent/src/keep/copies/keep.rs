@@ -1,5 +1,5 @@
-//! The part of every node that has a copy and does not hold the replica: it stages what the holder passes on, and
-//! applies it at the holder's word.
+//! The part of a node that has a copy but is not the holder: it stages what the holder passes on, and applies it when
+//! the holder says so.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,8 +130,8 @@ impl Kept<'_> {
         }
     }
 
-    /// The store for this stream alone. Whoever holds the replica now may have it, and wait for the caller: then the
-    /// stream ends at once.
+    /// Locks the store for this stream. The current holder may have the lock and be waiting for the caller; then the
+    /// stream ends immediately.
     async fn locked(&self, store: &SharedStore) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
         let mut states = self.node.consensus.watch_state();
         tokio::select! {
@@ -163,7 +163,7 @@ impl Kept<'_> {
         })
         .await?;
         if !matches!(answer, Ok(None)) {
-            // Also a failure: the owner must hear of it.
+            // A failure is recorded too, because the owner must learn of it.
             self.replicas.record(self.hello.vm, epochs.assignment, &guard);
         }
         answer

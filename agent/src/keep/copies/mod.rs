@@ -1,4 +1,4 @@
-//! More than one copy of a replica: who is to have one, and how change sets get to all of them.
+//! More than one copy of a replica: which nodes get one, and how change sets reach all of them.
 //!
 //! | file | whose part |
 //! |---|---|
@@ -8,8 +8,8 @@
 //! |
 //! | `keep` | every other node that has a copy: stages, and applies at the holder's word |
 //!
-//! A node that copies a replica to join its in-sync set does so in `transfer`. From before it is proposed for the set
-//! the holder waits for it like for a member ([`Pending`]), until the answer to that very proposal is there.
+//! A node that joins the in-sync set copies the replica in `transfer`. The holder waits for it as for a member
+//! ([`Pending`]), from before it is proposed for the set until that proposal is answered.
 //!
 //! The line between the sites carries each change set once, since the holder passes it on. A replica that is failed
 //! over keeps the copies that it has and gets none. After a reversal the in-sync set begins with one member, the node
@@ -29,12 +29,12 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use parking_lot::Mutex;
 
-/// How long a copy may keep the primary waiting: one that has not staged a change set so long after the holder has, or
-/// takes nothing for so long, leaves the in-sync set before anything is acknowledged without it.
+/// How long a copy may keep the primary waiting. A copy that stages this much later than the holder, or accepts nothing
+/// for this long, leaves the in-sync set before anything is acknowledged without it.
 pub const COPY_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Nodes that were proposed for in-sync sets and whose answer is not there yet, and replicas whose copies may not have
-/// heard yet what to list.
+/// Nodes whose proposal for an in-sync set is unanswered, and replicas whose copies may not know yet which points to
+/// list.
 #[derive(Clone, Debug, Default)]
 pub struct Pending(Arc<Mutex<Inner>>);
 
@@ -54,7 +54,7 @@ impl Pending {
         self.with(|inner| inner.joining.entry(vm).or_default().insert(member));
     }
 
-    /// The answer is there, and applied here: what is committed says whether to wait.
+    /// The proposal is answered and applied here: from now on the committed state decides whether to wait.
     pub fn resolve(&self, vm: VmId, member: MemberId) {
         self.with(|inner| {
             if let Some(joining) = inner.joining.get_mut(&vm) {
@@ -81,7 +81,7 @@ impl Pending {
     pub fn others(&self, replica: Option<&Replica>, me: MemberId) -> BTreeSet<MemberId> {
         let Some(replica) = replica else { return BTreeSet::new() };
         if replica.receiver() != me || replica.holder != me {
-            // A node that is being filled has nothing that others have, too.
+            // A node that is being filled shares no content with other nodes.
             return BTreeSet::new();
         }
         let mut joining = self.with(|inner| inner.joining.get(&replica.vm.id).cloned().unwrap_or_default());

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::node::sight;
 use landfall_api::events::Happening;
 
-/// How often the owner looks.
+/// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What separates this choice from every other one of an owner.

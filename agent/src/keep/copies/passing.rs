@@ -1,8 +1,8 @@
 //! The holder's part: passing a change set on to the other nodes that have a copy.
 //!
 //! A change set is passed on while it arrives: what is in flight is bounded by the stream's window, and a node that
-//! takes nothing for [`COPY_PATIENCE`] is left alone. Whoever did not get it that way (it joined meanwhile, or the
-//! session was resumed) gets it from the holder's own log once it is staged here. One stream serves one change set.
+//! accepts nothing for [`COPY_PATIENCE`] is skipped. A node that missed it (it joined meanwhile, or the session was
+//! resumed) gets it from the holder's own log once it is staged here. One stream serves one change set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,12 +49,12 @@ pub struct Passing {
     failed: BTreeMap<MemberId, (Instant, Refusal)>,
 }
 
-/// Who has staged a change set.
+/// Which nodes have staged a change set.
 #[derive(Debug, Default)]
 pub struct Gathered {
     /// Whole and durable, or listed already.
     pub have: BTreeSet<MemberId>,
-    /// And who has not, and why.
+    /// The nodes that have not staged it, and why.
     pub lost: BTreeMap<MemberId, Refusal>,
 }
 
@@ -201,7 +201,7 @@ impl Passing {
         Ok(())
     }
 
-    /// Opens a stream and finds out how the other node stands; one that stands where this one does not is refused.
+    /// Opens a stream and reads the other node's state. Refuses a node whose state does not match this one's.
     async fn open(&self, member: MemberId, store: &ReplicaStore, by: Instant) -> Result<Link, Refusal> {
         let state = self.node.state();
         let target = data_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
@@ -232,7 +232,7 @@ impl Passing {
         Err(Refusal::new(Class::Failed, "copy_behind", message))
     }
 
-    /// Tells the other nodes that all have staged `tip`; does not wait until they have applied it.
+    /// Notifies the other nodes that all have staged `tip`; does not wait until they have applied it.
     pub fn apply(&mut self, tip: Tip) {
         let handle = self.handle.clone();
         for (_, mut link) in std::mem::take(&mut self.links) {
@@ -265,10 +265,10 @@ impl Passing {
     }
 }
 
-/// How long a copy may take to answer where nothing is passed on: a sender may wait meanwhile.
+/// How long a copy may take to answer if nothing is passed on: a sender may wait meanwhile.
 const TELL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long a copy may take to apply a change set before it counts as not having heard: it is told again then.
+/// How long a copy may take to apply a change set before it is notified again.
 const APPLY_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Link {
@@ -306,7 +306,7 @@ impl Link {
     }
 }
 
-/// Waits until nobody waits for `member` any more: it was taken out of the set, or the replica is held elsewhere.
+/// Completes when `member` is no longer awaited: it has left the set, or the replica is held elsewhere.
 async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refusal {
     let mut states = node.consensus.watch_state();
     loop {
@@ -317,7 +317,7 @@ async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refus
     }
 }
 
-/// Whether what failed for that may succeed when it is asked again.
+/// Whether a retry may succeed after this refusal.
 fn mends(refusal: &Refusal) -> bool {
     refusal.class == Class::Unreachable || Code::of(refusal) == Some(Code::ReplicaInUse)
 }

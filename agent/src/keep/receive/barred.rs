@@ -1,4 +1,4 @@
-//! Why nothing is taken for a replica that is received here.
+//! Why a replica that is received here accepts no data.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Replica;
@@ -10,7 +10,7 @@ use crate::decide::health::{RETURNING, failed_return};
 use crate::node::Node;
 use landfall_api::shapes::Utc;
 
-/// A replica that is failed over takes nothing: it is the VM. Nor does one whose old disks are still being taken in.
+/// A failed-over replica accepts nothing: it is the VM. Nor does one whose old disks are still being imported.
 pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
     if state.vm(replica.vm.id).returning.is_some() {
         if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
@@ -33,7 +33,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
     })
 }
 
-/// Why nothing is taken for it where replication is stopped or paused.
+/// Why the replica accepts nothing, if replication is stopped or paused.
 pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
     let stopped = replica.stopped.as_ref().map(|stop| {
         Refusal::new(

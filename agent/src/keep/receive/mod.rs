@@ -53,7 +53,7 @@ const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a session waits for this node to apply an assignment that the opener has seen already.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Since which level nodes find a disk's content again where it has another name.
+/// The first level at which nodes recognise the content of a renamed disk.
 const FOLLOWS_NAMES: Level = Level(2);
 
 /// Frames between the network and the disk of one session, 4 MiB at most: the network has a window of its own.
@@ -106,7 +106,7 @@ impl Receiver {
             sessions.spawn(async move {
                 if let Err(error) = this.session(&link, send, receive).await {
                     tracing::debug!(from = %link.remote(), %error, "data session ended");
-                    // Silence is none of its faults: a VM may be paused.
+                    // Silence is not the sender's fault: a VM may be paused.
                     if error.breaks_protocol() {
                         admission::hold_against(&this.node, &link, &error);
                     }
@@ -114,7 +114,7 @@ impl Receiver {
                 drop(slot);
             });
         }
-        // What has come is looked after to its end.
+        // Sessions that have begun are served to their end.
         while sessions.join_next().await.is_some() {}
     }
 
@@ -190,7 +190,7 @@ impl Receiver {
         if epoch > replica.epoch {
             return Err(Welcome::NotHere);
         }
-        // Known to this node's TLS, and not, or no more, to the state: the sender asks again.
+        // TLS accepted a peer that the committed state does not list; the sender asks again.
         let cluster = assignment::cluster_of(&state, primary, &key).ok_or(Welcome::NotHere)?;
         let replica = assignment::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
         if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.node)) {
@@ -236,7 +236,7 @@ impl Receiver {
         let holds =
             |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.holder == self.node.me;
         if state.replicas.get(&vm).filter(holds).is_none() {
-            // Nobody else has anything of it, and what was left here says nothing about what is to be acknowledged.
+            // No other node has any of it, and leftovers here say nothing about what is to be acknowledged.
             store.commit()?;
             self.replicas.listed(vm, store);
             return Ok(store.state());
@@ -303,7 +303,7 @@ impl Receiver {
         ended
     }
 
-    /// Ends an earlier session over the same VM; whoever holds the receiver is told when it is replaced in turn.
+    /// Ends an earlier session over the same VM. The returned receiver signals when this one is replaced in turn.
     fn begin_session(&self, vm: VmId) -> watch::Receiver<bool> {
         let (begun, replaced) = watch::channel(false);
         let mut sessions = self.sessions.lock();
@@ -353,7 +353,7 @@ impl Receiver {
         }
     }
 
-    /// Tells of a session's first content, once a session: from now on the replica comes nearer to its primary again.
+    /// Reports a session's first content, once: from now on the replica catches up with its primary.
     fn tell_receiving(&self, admitted: &Admitted) {
         let Admitted { vm, epochs, primary, .. } = admitted;
         let message = format!("{} receives the replica of {vm} from {primary}", self.node.name);

@@ -16,7 +16,7 @@ impl Receiver {
         self.node.events.turn_away("session_refused", primary.as_str(), &logged);
     }
 
-    /// A refusal as the sender should take it: one for being at the wrong place says where the right one is.
+    /// The answer for a refusal. If the sender came to the wrong node, the answer names the right one.
     pub(super) fn refusal_of(&self, admitted: &Admitted, refusal: Refusal) -> DataAnswer {
         let state = self.node.state();
         let moved = state
@@ -33,8 +33,8 @@ impl Receiver {
         }
     }
 
-    /// Where a replica is received, as a sender is told. A node whose file drops the notices says it in no way, so that
-    /// the sender must ask the CAP.
+    /// The replica's location, for a sender. If the node's file drops notices, there is none, so that the sender must
+    /// ask the CAP.
     pub(super) fn elsewhere(&self, state: &State, replica: &Replica) -> Option<Location> {
         let silent = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
         if silent { None } else { assignment::location(state, replica).ok() }

@@ -1,5 +1,5 @@
-//! How many replicas of one primary cluster this node applies change sets to at once: `apply_vm_limit`, as it stands at
-//! the moment.
+//! Limits how many replicas of one primary cluster this node applies change sets to at the same time, by the current
+//! `apply_vm_limit`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use landfall_proto::id::Fqdn;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// How often a waiting applier looks at the limit again, which may have been raised meanwhile.
+/// How often a waiting applier rechecks the limit, which may have been raised meanwhile.
 const CHECK_AGAIN: Duration = Duration::from_millis(200);
 
 /// How many replicas are being applied, by primary cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Applying(Arc<(Mutex<BTreeMap<Fqdn, usize>>, Condvar)>);
 
-/// One place among those of a primary cluster, free again when dropped.
+/// One slot among those of a primary cluster, free again when dropped.
 #[derive(Debug)]
 pub struct Place(Applying, Fqdn);
 
@@ -24,7 +24,7 @@ impl Applying {
         self.0.0.lock()
     }
 
-    /// Waits for a place for a replica of `primary`; `limit` is asked anew each time, and `None` means that there is no
+    /// Waits for a slot for a replica of `primary`; `limit` is asked anew each time, and `None` means that there is no
     /// bound. Blocks.
     pub fn enter(&self, primary: &Fqdn, limit: impl Fn() -> Option<usize>) -> Place {
         let mut counts = self.counts();
@@ -47,7 +47,7 @@ impl Drop for Place {
             }
         }
         drop(counts);
-        // Whoever is woken may wait for a place of another cluster.
+        // Wake all: a single woken thread might wait for another cluster's slot.
         self.0.0.1.notify_all();
     }
 }

@@ -25,14 +25,14 @@ use landfall_replica::image::qcow2;
 use landfall_vm::libvirt::retired_images;
 use landfall_vm::service::{Image, ImageFormat, VmReport};
 
-/// What the name of a VM's file begins with after its VM has left the folder; the failover follows.
+/// The prefix of a VM's file after the VM has left the folder; the failover's id follows.
 const SET_ASIDE: &str = "vm.toml.";
 
 /// The longest file that is read: the bound of `vm.toml` itself.
 const FILE_MAX: u64 = 256 << 10;
 
 impl Replicas {
-    /// What is stored on this node, with how it stands.
+    /// The files stored on this node, with their status.
     pub async fn stored(&self) -> Result<Vec<(Stored, Standing)>, Refusal> {
         let locations = self.node.config.storage.clone();
         let vms = self.node.vms.vms();
@@ -112,7 +112,7 @@ impl Replicas {
 /// How often the replicas are measured: a line of a gigabit fills some tens of GiB meanwhile.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Has the cluster know how much room each replica takes that this node holds, until the membership ends.
+/// Reports to the cluster how much room each replica held here takes, until the membership ends.
 pub async fn measure(node: Node, replicas: Replicas) {
     let mut rhythm = node.rhythm(MEASURE_INTERVAL);
     loop {
@@ -165,7 +165,7 @@ fn local_image(image: &Image) -> Option<LocalImage> {
     Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated(image) })
 }
 
-/// What an image takes of the file system, with everything below it; `None` where that cannot be said. Blocks.
+/// What an image takes of the file system, with everything below it; `None` if that is unknown. Blocks.
 pub(crate) fn allocated(image: &Image) -> Option<u64> {
     let files: Vec<PathBuf> = if image.format == ImageFormat::Qcow2 {
         let (layers, base) = qcow2::chain(&image.path).ok()?;

@@ -1,9 +1,8 @@
-//! Removing what stays on a node of replicas that another node has taken over.
+//! Removes a node's leftover files of replicas that another node has taken over.
 //!
-//! Whether files may go is decided in `decide/leftover.rs`, first on what this node has applied, and once they are due
-//! on what it has applied after asking the owner, who asked a quorum. They are set aside under the lock of the
-//! replica's folder, so that nobody opens them, nor puts a copy in their place, in between. What a crash cut off is
-//! finished at the next look.
+//! `decide/leftover.rs` decides whether files may go: first on this node's applied state, and once they are due, again
+//! after the owner has asked a quorum. The files are set aside under the lock of the replica's folder, so that nothing
+//! opens or replaces them in between. The next sweep finishes what a crash interrupted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use landfall_replica::folder::branch::branches_in;
 use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
 use landfall_vm::service::VmRole;
 
-/// How often is looked: a fraction of the grace, and seldom enough to read a manifest of each.
+/// The time between sweeps: a fraction of the grace, and long enough to read each replica's manifest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Removes superseded files of this node, until the task is dropped.
@@ -47,7 +46,7 @@ pub async fn run(node: Node, replicas: Replicas) {
     }
 }
 
-/// Looks at each replica that this node does not receive. `superseded` says since when its files have been so.
+/// Checks each replica that this node does not receive. `superseded` says since when its files have been so.
 async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) {
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut before = std::mem::take(superseded);
@@ -81,7 +80,7 @@ async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool
 
 fn files(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> Files {
     let listed = node.vms.vms();
-    // A VM service that says nothing may have it registered still.
+    // A silent VM service may still have it registered.
     let unknown = listed.is_none();
     let has = listed.is_some_and(|vms| vms.iter().any(|seen| seen.vm.id == vm && seen.role == VmRole::Replica));
     let registered = unknown || has || node.registered.borrow().contains_key(&vm);

@@ -1,7 +1,7 @@
-//! Repairing what is damaged in a replica's files here out of the other copies of it, over `landfall-data/1`.
+//! Repairs damage in a replica's local files from its other copies, over `landfall-data/1`.
 //!
-//! Leaves are asked for without holding the replica up; what comes is believed by its hash alone and then written in
-//! one go. Whatever no other copy has right stays damaged, is shown as such, and is tried again from time to time.
+//! Fetching leaves does not block the replica. Each leaf is verified by its hash, and then all are written together.
+//! Damage that no other copy can repair stays visible and is retried from time to time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const ROUNDS_MAX: u32 = 16;
 /// How long another node may take to open a stream, or to answer: reading 64 KiB from a busy disk fits.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often it is looked whether something is damaged here, and how long after a try that left something the next is.
+/// How often this node checks for damage, and the pause after an incomplete repair.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
@@ -102,7 +102,7 @@ impl CopyLink {
         Ok(Self { name, session })
     }
 
-    /// What the copy answers; `Err` where it is not reached any more.
+    /// The copy's answer; `Err` if it is no longer reachable.
     async fn leaf(&mut self, wanted: &WantedLeaf) -> Result<LeafAnswer, Refusal> {
         let (most, length) = (Alpn::Data.frame_max(), wanted.length as u32);
         let request = LeafRequest { point: wanted.point, disk: wanted.disk.clone(), offset: wanted.offset, length };
@@ -145,7 +145,7 @@ impl Replicas {
         Ok(mended)
     }
 
-    /// Asks the other copies for leaves, one copy after the other for what the ones before did not have.
+    /// Asks the other copies in turn, each for the leaves that are still missing.
     async fn fetch(&self, vm: VmId, others: &[MemberId], wanted: &[WantedLeaf], from: &mut Vec<NodeName>) -> Fetched {
         let mut fetched = Fetched::default();
         for member in others {
@@ -180,8 +180,8 @@ impl Replicas {
         fetched
     }
 
-    /// Repairs what a point was found damaged in: what was repaired, in words, and what is left. The replica goes on
-    /// meanwhile; what cannot be tried now is left.
+    /// Repairs the damage found in a point. Returns a description of the repair, and the remaining damage, which
+    /// includes what cannot be tried now. Replication continues meanwhile.
     pub(crate) async fn mend_point(
         &self,
         replica: &Replica,

@@ -48,8 +48,8 @@ const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
 /// How often a replica that could not be opened is tried again: a file system that is mounted late is noticed soon.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long whoever asks for figures waits for what is staged to be listed, and how often that is looked at: shorter
-/// than askers wait.
+/// How long a request for figures waits for a staged change set to be listed, and how often it checks. The wait is
+/// shorter than the callers' deadlines.
 const LISTED_WITHIN: Duration = Duration::from_secs(1);
 const LISTED_CHECK: Duration = Duration::from_millis(20);
 
@@ -62,16 +62,16 @@ pub struct Replicas {
     pub(crate) node: Node,
     open: Arc<AsyncMutex<BTreeMap<VmId, SharedStore>>>,
     figures: Arc<Mutex<BTreeMap<VmId, HolderFigures>>>,
-    /// Those that could not be opened: when that was tried last, and why not.
+    /// Replicas that could not be opened, with the time and error of the last try.
     shut: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
-    /// Those of which nothing could be staged at the last try: its disk was full, or failed.
+    /// Replicas whose last staging failed because the disk was full or faulty.
     unstaged: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
     listed: Arc<Mutex<BTreeSet<VmId>>>,
-    /// Those of which something is staged whole and not listed.
+    /// Replicas with a change set that is fully staged but not listed.
     unlisted: Arc<Mutex<BTreeSet<VmId>>>,
     /// How many exports of each replica read its files.
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
-    /// Unregistered, and in the list as long as that is older.
+    /// Replicas that are unregistered but may still be in an outdated list of the VM service.
     let_go: Arc<Mutex<BTreeSet<VmId>>>,
     unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
     spacing: Spacing,
@@ -79,7 +79,7 @@ pub struct Replicas {
     pub(crate) obstacles: Obstacles,
 }
 
-/// How long a node that begins anew waits for work on its replicas' disks to end, and how often it looks: a change set
+/// How long a node that begins anew waits for work on its replicas' disks to end, and how often it checks: a change set
 /// of some hundred MiB is applied within.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 const CLOSE_CHECK: Duration = Duration::from_millis(10);
@@ -124,7 +124,7 @@ impl Replicas {
         Ok(location.path.join(vm.to_string()))
     }
 
-    /// The store of a replica, opened if it is not: what a crash cut off is completed then.
+    /// The store of a replica, opened if necessary. Opening completes work that a crash interrupted.
     pub async fn store(&self, replica: &Replica) -> Result<SharedStore, Refusal> {
         let vm = replica.vm.id;
         let mut open = self.open.lock().await;
@@ -190,8 +190,8 @@ impl Replicas {
         self.spacing.forget(vm);
     }
 
-    /// Closes every store once whoever works on it has done with it, so that this node's next life finds them free.
-    /// What takes longer than five seconds is closed later.
+    /// Closes every store once its current work ends, so that this node finds them unlocked when it begins anew. A
+    /// store that is busy for over five seconds is closed later.
     pub async fn close_all(&self) {
         let open = std::mem::take(&mut *self.open.lock().await);
         let until = Instant::now() + CLOSE_DEADLINE;
@@ -220,8 +220,8 @@ impl Replicas {
         points
     }
 
-    /// Whether the point that a change set is about to make stays, for this node to say as the holder: as it was said
-    /// when the change set began, else by the time that has gone by. An application-consistent one always does.
+    /// The holder's decision whether a change set's point stays: as decided when the change set began, else by the
+    /// elapsed time. An application-consistent point always stays.
     pub fn stays(&self, replica: &Replica, store: &ReplicaStore, set: &ChangeSet) -> bool {
         let begun = store.begun(set.tip).map(|set| set.stays);
         begun.unwrap_or_else(|| {
@@ -234,7 +234,7 @@ impl Replicas {
         self.spacing.listed(&self.node, vm, store.manifest());
     }
 
-    /// Takes in how a store stands, for [`Replicas::figures`]: asking never waits for work on the disk.
+    /// Records a store's state for [`Replicas::figures`], so that a query never waits for the disk.
     pub fn record(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
         let fault = store.fault().map(ToString::to_string);
@@ -281,7 +281,7 @@ impl Replicas {
         self.known(vm, replica.epoch)
     }
 
-    /// What was noted of a replica, and what is wrong with it since.
+    /// The recorded figures of a replica, with any later fault.
     fn known(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
         let figures = self.figures.lock().get(&vm).cloned()?;
         let unstaged = || self.unstaged.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
@@ -301,8 +301,8 @@ impl Replicas {
         }
     }
 
-    /// What cannot be staged here just now: storage locations by the VM service's own synced probe, which a hung disk
-    /// does not hold up, and replicas that failed or could not be opened.
+    /// Where staging fails at present: storage locations, by the VM service's synced probe, and replicas that failed or
+    /// could not be opened. A hung disk does not block this.
     pub fn faults(&self) -> StagingFaults {
         let failed = self.figures.lock().clone().into_iter().filter_map(|(vm, figures)| Some((vm, figures.fault?)));
         let mut replicas: BTreeMap<VmId, String> = failed.collect();
@@ -311,7 +311,7 @@ impl Replicas {
         StagingFaults::new(self.node.vms.storage_faults(), replicas)
     }
 
-    /// Writes the disks of a point as raw images into `folder`, which is made where it is missing.
+    /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.
     pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<Exported, Refusal> {
         if !folder.is_absolute() {
             return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
@@ -337,7 +337,7 @@ impl Replicas {
         &self.node
     }
 
-    /// Notes that somebody reads the replica's files, until that is dropped.
+    /// Registers a reader of the replica's files, until the result is dropped.
     pub(crate) fn read(&self, vm: VmId) -> Reading {
         *self.readers.lock().entry(vm).or_default() += 1;
         Reading { vm, readers: Arc::clone(&self.readers) }
@@ -353,19 +353,19 @@ impl Replicas {
         self.readers.lock().get(&vm).copied().unwrap_or(0)
     }
 
-    /// Whether a replica is known to have points in a state; not where it was not opened yet.
+    /// Whether a replica is known to have points in a state; `false` if it was not opened yet.
     pub(crate) fn has_points_in(&self, vm: VmId, wanted: PointState) -> bool {
         let figures = self.figures.lock();
         figures.get(&vm).is_some_and(|figures| figures.points.iter().any(|point| point.state == wanted))
     }
 
-    /// What is to be read back of a replica; `None` where it was not opened yet, or has no point.
+    /// What is to be read back of a replica; `None` if it was not opened yet, or has no point.
     pub(crate) fn unread(&self, vm: VmId) -> Option<Unread> {
         self.unread.lock().get(&vm).copied().flatten()
     }
 
-    /// Sets the files of a replica aside that is not received here, provided that they are still those that were
-    /// `judged`. The folder to remove; `None` where somebody uses them. Nothing here opens them meanwhile.
+    /// Sets aside the files of a replica that is not received here, if they still match `judged`. Returns the folder to
+    /// remove, or `None` if the files are in use. Nothing here opens them meanwhile.
     pub async fn set_aside(&self, vm: VmId, folder: PathBuf, judged: Manifest) -> Result<Option<PathBuf>, Refusal> {
         let mut open = self.open.lock().await;
         if self.is_read(vm) {
@@ -394,7 +394,7 @@ fn without_points(epoch: Epoch, fault: &Refusal) -> HolderFigures {
     }
 }
 
-/// Somebody who reads a replica's files.
+/// A registered reader of a replica's files.
 pub(crate) struct Reading {
     vm: VmId,
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,

@@ -1,4 +1,4 @@
-//! What keeps a replica on this node from running as a VM: noted by [`crate::failover`], reported with its figures.
+//! What keeps a replica on this node from running as a VM: recorded by [`crate::failover`], reported with its figures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 pub struct Obstacles(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
 impl Obstacles {
-    /// What keeps `vm` from running here, where something does.
+    /// What keeps `vm` from running here, if anything.
     pub fn of(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).cloned()
     }
 
-    /// Notes what was found; whether that is a new obstacle.
+    /// Records what was found; returns whether it is a new obstacle.
     pub(crate) fn note(&self, vm: VmId, found: Option<Refusal>) -> bool {
         let mut noted = self.0.lock();
         match found {

@@ -1,8 +1,8 @@
 //! Reads points back and verifies them: on request, before a failover, and for `scrubbing`.
 //!
-//! What is damaged is repaired out of another copy (`mending`); else it is marked with every point that shows it, told
-//! as a critical event, and cannot be failed over to. A point is read beside replication, which goes on: it is pinned
-//! meanwhile. Every node does so that has a copy.
+//! Damage is repaired from another copy (`mending`). Otherwise it is marked in every point that shows it and reported
+//! as a critical event, and no failover can use those points. Replication continues while a point is read, and the
+//! point is pinned. Every node with a copy does this.
 //!
 //! A damaged point stays listed as such until retention takes it, so that an operator sees why it cannot be had. A
 //! point whose overlay cannot be opened is read back immediately, because nothing can be built upon that overlay.
@@ -24,10 +24,10 @@ use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::proofs::Damage;
 
-/// How often it is looked whether a point is due to be read back.
+/// How often this node checks whether a point is due to be read back.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a slow reading looks whether it is still wanted.
+/// The bytes after which a slow reading checks whether it is still wanted.
 const PACE_BYTES: u64 = 1 << 20;
 
 /// How fast a point is read.
@@ -40,8 +40,8 @@ pub(super) enum Pace {
 }
 
 impl Replicas {
-    /// Begins to read a point back, the newest where none is named, or says how far that is where it has begun. With
-    /// `begin` false it only says.
+    /// Starts reading a point back (by default the newest), or reports the progress if that has begun. With `begin`
+    /// false it only reports.
     pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
         let found = self.proving.0.lock().get(&vm).cloned();
         let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
@@ -170,7 +170,7 @@ impl Elapsing for Waits {
 struct Paced<T> {
     pace: Pace,
     time: T,
-    /// How long it made room for others, which is not made up for.
+    /// How long it paused for other work. It does not catch up on that time.
     stood: Duration,
     looked: u64,
 }

@@ -67,7 +67,7 @@ impl Replicas {
         for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
             if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
-                // It is registered as what it is now by whoever runs it, ends that, or takes its disks in.
+                // The task that runs it, takes it back or imports its disks registers it in its new role.
                 continue;
             }
             let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
@@ -139,7 +139,7 @@ impl Replicas {
             folder,
             run: None,
         };
-        // Side by side, since a Place waits for both. Where the folder cannot be had, the replica is registered again
+        // Side by side, since a Place waits for both. If the folder is unavailable, the replica is registered again
         // later, or placed elsewhere and unregistered here.
         let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
         tokio::try_join!(there, service.register(&registration))?;

@@ -23,7 +23,7 @@ pub struct Spacing(Arc<Mutex<BTreeMap<VmId, Seen>>>);
 struct Seen {
     sequence: u64,
     at: Time,
-    /// What counts as gone by before `at`, which this node did not see.
+    /// The time that counts as elapsed before `at`, although this node did not observe it.
     credited: Duration,
 }
 

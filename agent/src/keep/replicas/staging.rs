@@ -1,7 +1,7 @@
-//! Replicas of which nothing could be staged here because of a disk: said of this node until something can be.
+//! Replicas that a disk fault keeps from staging here. This node reports the fault until staging works again.
 //!
-//! It is the sender's next change set that shows whether the disk is well again. Where none comes (the primary is
-//! paused, or gone) a file that is written and synced beside the replica's does.
+//! The sender's next change set shows whether the disk has recovered. If none comes (the primary is paused or gone), a
+//! probe file is written and synced beside the replica's files.
 
 use std::io::Write;
 use std::path::Path;
@@ -17,15 +17,15 @@ use landfall_replica::image::durable::{self, fault};
 /// What is written: as much as a change set of a quiet VM.
 const PROBE_BYTES: usize = 1 << 20;
 
-/// Its name, which nothing else has, and which opening a replica removes like all that is not complete.
+/// The probe's unique name. Opening a replica removes it like any incomplete file.
 const PROBE: &str = "room";
 
-/// Times `node_down_after` without a try of the sender until this node
-/// looks by itself: by then its owner has acted, where another node could go on.
+/// This node probes after so many times `node_down_after` without a try by the sender. By then the owner has acted, if
+/// another node could take over.
 const PATIENCE: u32 = 2;
 
 impl Replicas {
-    /// Takes in how the last try to stage something ended: this node goes on saying that it cannot until it could.
+    /// Records how the last staging ended. A fault is reported until staging succeeds.
     pub fn record_staging(&self, vm: VmId, refusal: Option<&Refusal>) {
         let now = self.node.outside.clock.now();
         match refusal {
@@ -40,7 +40,7 @@ impl Replicas {
         }
     }
 
-    /// Looks whether something could be staged of a replica again, where nobody has tried for a while.
+    /// Probes whether staging works again for a replica that no sender has tried for a while.
     pub(super) async fn check_room(&self, replica: &Replica) {
         let vm = replica.vm.id;
         let Some((tried, _)) = self.unstaged.lock().get(&vm).cloned() else { return };

@@ -30,13 +30,13 @@ const NAME: &str = "vm-name";
 /// The longest name that is read: a hundred characters of four bytes.
 const NAME_MAX: u64 = 400;
 
-/// What the name of a folder begins with in which a failed-over VM writes.
+/// The prefix of the folders in which a failed-over VM writes.
 const RUN: &str = "run-";
 
 /// Bytes in a block of `stat`.
 pub(super) const STAT_BLOCK: u64 = 512;
 
-/// How often a name is looked at that stands there already.
+/// How often a name that is already written is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The files of one replica.
@@ -44,7 +44,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Stored {
     /// The VM.
     pub vm: VmId,
-    /// Its name, where it was written down.
+    /// Its name, if it was written down.
     pub name: Option<String>,
     /// The storage location.
     pub storage: StorageName,
@@ -54,7 +54,7 @@ pub struct Stored {
     pub bytes: u64,
     /// When the replica last changed.
     pub changed: Option<UnixMillis>,
-    /// What they list; `None` where that cannot be read.
+    /// Their manifest; `None` if it cannot be read.
     pub manifest: Option<Manifest>,
     /// Whether a branch is kept among them.
     pub branches: bool,
@@ -126,7 +126,7 @@ pub async fn write_names(node: Node, replicas: Replicas) {
     }
 }
 
-/// Whether the name stands there now. The folder may be still to come.
+/// Returns whether the name is now written. The folder may not exist yet.
 async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
     let Ok(folder) = replicas.folder(&replica.storage, replica.vm.id) else { return false };
     let name = replica.vm.name.to_string();

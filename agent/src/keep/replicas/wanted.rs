@@ -1,4 +1,4 @@
-//! What a failover that is committed will read, whose point is not pinned yet.
+//! Protects the point that a committed failover will read, until it is pinned.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::node::Node;
 use landfall_replica::folder::pins::Wants;
 
-/// For how long after its start a node that does not know yet what is committed lets no point go: longer than finding a
-/// leader takes. One that has none even then goes on without: its points would become too many.
+/// How long after its start a node without the committed state drops no point: longer than an election takes. After
+/// that it drops points anyway, because they would become too many.
 const UNKNOWING: Duration = Duration::from_secs(30);
 
 /// What the committed state says of one VM.

@@ -71,7 +71,7 @@ impl Given<'_> {
                 let mut store = store.lock_owned().await;
                 let source = blocking(move || store.copy_source(freeze)).await?;
                 let listing = source.listing().clone();
-                // The earlier one goes only now: what it has pinned is in the new one as it was.
+                // The earlier source is dropped only now, so that its pins pass unbroken to the new one.
                 self.source = Some(source);
                 Ok(CopyAnswer::Files(listing))
             }
@@ -125,13 +125,13 @@ impl Given<'_> {
         Command::Admit { vm, epoch, member, begun: replica.copying_since(member).unwrap_or_default() }
     }
 
-    /// Commits the hand-over. Nothing is acknowledged here until its outcome is known, however long that takes.
+    /// Commits the transfer. Nothing is acknowledged here until its outcome is known, however long that takes.
     async fn hand(&self, replica: &Replica) -> Result<Epoch, Refusal> {
         let CopyOrder { to, vm, epoch } = self.asked;
         self.commit_until_answered(self.admission(replica)).await?;
         match self.commit_until_answered(Command::Assign { vm, epoch, to }).await? {
             Outcome::Epoch(epoch) => {
-                // Beside the answer, which a primary that does not answer must not hold up.
+                // In its own task, so that a silent primary cannot delay the answer.
                 self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
                 Ok(epoch)
             }
@@ -139,8 +139,8 @@ impl Given<'_> {
         }
     }
 
-    /// Has the asker join the in-sync set. From before that is proposed until its answer is there, whatever comes waits
-    /// for the asker like for a member: it is thought of as one from the moment on at which it has all that is here.
+    /// Adds the caller to the in-sync set. From before the proposal until its answer, change sets wait for the caller
+    /// as for a member: it counts as one as soon as it has everything that is here.
     async fn admit(&mut self, replica: &Replica) -> Result<(), Refusal> {
         let CopyOrder { to, vm, .. } = self.asked;
         let store = self.replicas.store(replica).await?;
@@ -154,7 +154,7 @@ impl Given<'_> {
             self.pending.add(vm, to);
         }
         let (node, pending, command) = (self.node.clone(), self.pending.clone(), self.admission(replica));
-        // Beside the session, which may break off: the answer is waited for all the same.
+        // In its own task, so that the outcome is awaited even if the session breaks off.
         let (tell, outcome) = oneshot::channel();
         self.node.tasks.spawn(async move {
             let answer = commit_until_answered(&node, vm, command).await;

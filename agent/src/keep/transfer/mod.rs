@@ -1,13 +1,12 @@
 //! Copying a replica from its holder to another node of the cluster, files and all: to hold it there, or to have one
 //! more copy of it.
 //!
-//! The committed state says that this node is to copy the replica; it then does so and checks every point, while the
-//! holder goes on taking change sets. What it has of the same points already is not copied. Then the holder takes
-//! nothing new, this node copies and checks what came meanwhile, and says that it is complete. It is the holder that
-//! commits: that the other node has every acknowledged byte, and for a hand-over then that it is the holder (R13). As
-//! long as the holder does not know what became of a hand-over it acknowledges nothing; of a node that is to join the
-//! in-sync set it waits for that node like for a member ([`Pending`](crate::keep::copies::Pending)). So nothing can be
-//! acknowledged that the other node lacks.
+//! The committed state names this node to copy the replica. It copies and checks every point that it lacks, while the
+//! holder keeps accepting change sets. Then the holder accepts nothing new, and this node copies and checks the rest
+//! and reports that it is complete. The holder commits that the other node has every acknowledged byte, and for a
+//! transfer, that it is the new holder (R13). While the outcome of a transfer is unknown, the holder acknowledges
+//! nothing. It waits for a node that joins the in-sync set as for a member ([`Pending`](crate::keep::copies::Pending)).
+//! So nothing can be acknowledged that the other node lacks.
 
 mod give;
 mod take;
@@ -27,13 +26,13 @@ use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::{Import, leftover};
 
-/// How often hand-overs are checked although no change was reported.
+/// How often transfers are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the other side may take to open, answer or ask: reading 512 KiB from a busy disk fits.
 const STALL: Duration = Duration::from_secs(30);
 
-/// Tries of one hand-over before it is given up: more means a fault that an operator must see.
+/// Tries of one transfer before it is given up: more means a fault that an operator must see.
 const TRIES_MAX: u32 = 3;
 
 /// The pause between two tries.
@@ -59,8 +58,8 @@ impl Purpose {
     }
 }
 
-/// Copies the replicas that are to be copied to this node, until the task is dropped. One that is to be held here does
-/// not wait for one that is to be one more copy.
+/// Copies the replicas that are assigned to this node, until the task is dropped. A transfer of the holder's role never
+/// waits for an additional copy.
 pub async fn run(node: Node, replicas: Replicas) {
     clear(&node).await;
     let (hold, join) =
@@ -68,7 +67,7 @@ pub async fn run(node: Node, replicas: Replicas) {
     tokio::join!(hold, join);
 }
 
-/// Removes what copies to this node have left that broke off when the agent ended.
+/// Removes the remains of copies that the agent's last exit interrupted.
 async fn clear(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
@@ -120,11 +119,11 @@ async fn copy_all(node: &Node, replicas: &Replicas, purpose: Purpose) {
 #[derive(Clone, Copy, Debug, Default)]
 struct Tries {
     count: u32,
-    /// The next one takes nothing over from what is here.
+    /// The next try reuses no local files.
     anew: bool,
 }
 
-/// Whether a try may have failed for the files that were here before: then the next one goes without them.
+/// Whether the existing local files may have caused the failure. Then the next try ignores them.
 fn blames_files(refusal: &Refusal) -> bool {
     let passes = matches!(
         Code::of(refusal),

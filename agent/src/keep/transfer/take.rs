@@ -42,8 +42,8 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(STALL.as_secs() / 3);
 /// well within the shortest cycle.
 const FROZEN_BYTES_AIM: u64 = 64 << 20;
 
-/// Passes before the one that the primary waits for. Each carries what was written during the one before; where that
-/// does not become little in so many, the guest writes about as fast as the copy goes and more would not help.
+/// Passes before the one that the primary waits for. Each carries what was written during the one before; if that is
+/// still large after so many, the guest writes about as fast as the copy goes and more would not help.
 const UNFROZEN_PASSES: u32 = 4;
 
 /// How often the holder is asked how far it is with reading a point back.
@@ -55,7 +55,7 @@ pub(super) struct Copying<'a> {
     pub(super) replicas: &'a Replicas,
     pub(super) replica: &'a Replica,
     pub(super) purpose: Purpose,
-    /// Whatever is here already counts for nothing.
+    /// Existing local files are ignored.
     pub(super) anew: bool,
 }
 
@@ -113,9 +113,8 @@ impl Copying<'_> {
         Ok(())
     }
 
-    /// What became of this node where the session `broken` off before the holder said so. The files are in their place,
-    /// the holder has been told and may wait for this node already: to begin again would be in the way of what it
-    /// sends.
+    /// This node's outcome if the session broke off (`broken`) before the holder answered. The files are in place, and
+    /// the holder was notified and may already wait for this node. Starting again would obstruct what it sends.
     async fn became(&self, broken: Refusal) -> Result<CopyAnswer, Refusal> {
         let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
         tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete: waits for what its holder commits");
@@ -170,8 +169,8 @@ impl Copying<'_> {
         }
     }
 
-    /// A point is damaged in what came from the holder, which does not know of it: has it read that point back, so that
-    /// it names the damage in its next listing. Where it finds the point whole this copy is of no use.
+    /// Asks the holder to read back a point that arrived damaged, so that its next listing names the damage. If the
+    /// holder finds the point whole, this copy is useless.
     async fn holder_finds(&self, copy: &mut Copy, point: u64) -> Result<(), Refusal> {
         tracing::warn!(vm = %self.replica.vm.name, point, "a copied point is damaged: its holder reads it back");
         let (mut begin, mut last, mut moved) = (true, 0, Instant::now());
@@ -202,7 +201,7 @@ impl Copying<'_> {
         question::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, STALL, "copy_broken").await
     }
 
-    /// Says which points are damaged here because they were where they came from.
+    /// Reports the points that are damaged here because they were damaged at the source.
     fn tell_damaged(&self, damaged: &[u64]) {
         if damaged.is_empty() {
             return;
@@ -216,8 +215,8 @@ impl Copying<'_> {
     }
 }
 
-/// Opens a replica that has just come, so that the merges which had to wait for its copy are not the first sender's to
-/// wait for. Where that fails the first session says why.
+/// Opens a newly copied replica, so that the first sender need not wait for the merges that the copy delayed. If
+/// opening fails, the first session reports why.
 fn open_early(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<State>>) {
     let mine = |replica: &Replica| replica.receiver() == node.me;
     let Some(replica) = state.and_then(|state| state.replicas.get(&vm).cloned()).filter(mine) else { return };
@@ -300,8 +299,8 @@ impl Copy {
         }
     }
 
-    /// Does `work`, which may take long, and lets the other side hear of this one meanwhile: it gives up a session that
-    /// is silent.
+    /// Does `work`, which may take long, and sends signs of life meanwhile, because the other side ends a silent
+    /// session.
     async fn beside<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
