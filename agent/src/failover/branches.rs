@@ -1,4 +1,4 @@
-//! Branches that are kept on this node: removing one at an operator's word.
+//! Removes a branch that is kept on this node, at an operator's request.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -10,8 +10,8 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::branch::{all_of, remove_from};
 
 impl Replicas {
-    /// Removes a branch of a VM, whichever storage location it is in: whether this node keeps it. `look` removes
-    /// nothing.
+    /// Removes a branch of a VM from any storage location; returns whether this node had it. With `look`, nothing is
+    /// removed.
     pub async fn drop_branch(&self, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
         let folders: Vec<_> =
             self.node.config.storage.iter().map(|location| location.path.join(vm.to_string())).collect();

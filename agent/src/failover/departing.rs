@@ -19,11 +19,11 @@ use crate::node::question;
 use landfall_api::events::Happening;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
-/// How often the VM service's list and the sender's figures are looked at.
+/// How often the VM service's list and the sender's figures are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long one try to get the last change set across may take before it is begun again: what it waits for is the
-/// sender's business, which goes on meanwhile.
+/// How long one wait for the last change set may take before it restarts. The sender does the work, and continues
+/// meanwhile.
 const LAST_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How often the other cluster is asked what became of a VM that it has taken.
@@ -81,7 +81,7 @@ impl Failover {
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         self.step(vm, Step::Stopping, None);
-        // The plan has asked too, but perhaps another node, and the VM may have changed since.
+        // The plan checked this too, but perhaps at another node, and the VM may have changed since.
         let notes = self.node.vms.service()?.obstacles(vm).await?;
         if let Some(obstacle) = obstacles(&primary.vm, notes).next() {
             let remedy = obstacle.remedy.clone().unwrap_or_default();

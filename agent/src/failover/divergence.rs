@@ -1,9 +1,9 @@
 //! Two branches of one VM: each cluster notifies the other, and what was decided is carried out.
 //!
-//! The cluster that runs the branch tells the VM's own one as long as it stands, and that one asks when what it sends
-//! is refused. Once it knows, nothing is sent any more and the VM is kept from being started at every node (`locks`);
-//! one that runs goes on. An operator decides. Where the other branch is kept, the VM is stopped here and the right
-//! given up; where this one is, the other cluster drops its own first, and replication goes on after a comparison.
+//! The cluster that runs the branch notifies the VM's own cluster while the branch exists, and the latter asks if its
+//! change sets are refused. Once it knows, it stops sending and locks the VM at every node (`locks`); a running VM
+//! continues. An operator decides. If the other branch is kept, the VM is stopped here and the right given up. If this
+//! one is kept, the other cluster drops its own first, and replication resumes after a comparison.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl Failover {
         fault.as_ref().and_then(Code::of) == Some(Code::FailedOver)
     }
 
-    /// Tells it once, unless the branch ends before that: to a cluster that comes back meanwhile it would be a lie.
+    /// Notifies the other cluster once, unless the branch ends first: a late notice would be false.
     async fn tell_branch(&self, vm: VmId, promotion: Promotion) {
         let free = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
@@ -92,7 +92,7 @@ impl Failover {
         Ok(())
     }
 
-    /// What is decided about a branch elsewhere is done here.
+    /// Carries out here what was decided about a branch at the other cluster.
     async fn face(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         self.set_lock(vm, true).await?;
         self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);

@@ -1,7 +1,7 @@
-//! A VM of a failover that was taken back without this node, which was held for gone for good and is here after all.
+//! Ends the VM of a failover that was taken back while this node was considered lost for good.
 //!
-//! The VM is stopped: it may run elsewhere again. What it wrote is kept as a branch, since it was given up for lost,
-//! not for unwanted.
+//! The VM is stopped, because it may run elsewhere again. Its writes are kept as a branch: they were considered lost,
+//! not unwanted.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -26,9 +26,9 @@ impl Failover {
         }
     }
 
-    /// Every part may be done again. The VM leaves the service's list last, and is looked for in that.
+    /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
     async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
-        // As of now, not as of when this node was last in touch.
+        // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&vm).filter(|_| is_given_up(&state.vm(vm), self.node.me)) else {
@@ -44,7 +44,7 @@ impl Failover {
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         blocking(move || store.retain_failovers()).await?;
         if !replica.is_kept_at(self.node.me) {
-            // It was opened for this alone, and whoever copies it or removes the branch needs the folder.
+            // The store was opened only for this; copying it or removing the branch needs the folder.
             self.replicas.close(vm).await;
         }
         timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;

@@ -1,7 +1,7 @@
 //! The images of a run, made of a point that is whole: damage that copying finds is repaired out of another copy first.
 //!
-//! A run keeps its point, and nothing is repaired in files that somebody reads. So a run whose point is damaged lets go of
-//! it, and is begun anew once it is repaired. An overlay copies nothing: its point was read back before the failover.
+//! A run pins its point, and files in use are not repaired. So a run releases a damaged point, and restarts after the
+//! repair. An overlay copies nothing: its point was read back before the failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::node::blocking::blocking;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::proofs::Damage;
 
-/// How often it is looked how far a reading is.
+/// How often a reading's progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a run waits whose point nobody could repair, before that is tried again: another copy may be back by then.
+/// The pause after a failed repair of a run's point: another copy may be back by then.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
 impl Failover {
@@ -46,7 +46,7 @@ impl Failover {
         }
     }
 
-    /// Begins the run, which keeps its point from there on; with it what is known to be damaged of that.
+    /// Begins the run, which pins its point. Also returns the point's known damage.
     async fn begin(&self, run: &Wanted, store: &SharedStore) -> Result<(RunFolder, Vec<Damage>), Refusal> {
         let (id, point, test) = (run.id, run.point, run.test);
         let mut guard = Arc::clone(store).lock_owned().await;
@@ -59,7 +59,7 @@ impl Failover {
         .await
     }
 
-    /// Repairs the point of a run; refused where something of it stays damaged. What nobody knows yet is found by reading.
+    /// Repairs the point of a run, and refuses if damage remains. Unknown damage is found by reading.
     async fn repair(&self, run: &Wanted, store: &SharedStore, known: Vec<Damage>) -> Result<(), Refusal> {
         let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
         let left = if known.is_empty() {

@@ -1,7 +1,7 @@
 //! The other copies of a replica whose failover is complete: they list what the node that runs the VM lists.
 //!
-//! Completing is final and makes every other point go, at the node that has the run. A copy that went on listing them
-//! would be of a history that is no more, and keep room for it.
+//! Completing is final and removes every other point at the node that has the run. A copy that still listed them would
+//! keep an obsolete history and its room.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 
 impl Failover {
-    /// Has the copies that this node keeps list the point only from which a failover elsewhere has become final.
+    /// Reduces each copy on this node to the one point from which a failover elsewhere was completed.
     pub(super) fn reconcile_kept(&self, state: &Arc<State>) {
         let promotions = || state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?)));
         let completed = promotions().filter(|(_, promotion)| promotion.state == PromotionState::Completed);

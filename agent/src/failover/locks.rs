@@ -1,9 +1,8 @@
-//! Keeping a VM whose right to run is on its way or unknown, or of which another cluster runs a branch, from being
-//! started, at every node of the primary's cluster.
+//! Locks a VM against starting at every node of the primary's cluster, while its right to run is in transit or unknown,
+//! or another cluster runs a branch of it.
 //!
-//! A lock is set as soon as the departure is applied. It is taken away only after a commit has shown that what is
-//! applied here is not older than what the cluster has decided: a node that was away must not give free what was
-//! released.
+//! A lock is set as soon as the departure is applied. It is removed only after a commit has shown that this node's
+//! state is current: a node that was away must not unlock a released VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,12 +40,12 @@ impl Failover {
         self.set_lock(vm, locked).await
     }
 
-    /// Tells the VM service. Only ever called by the one task that works on the VM.
+    /// Notifies the VM service. Only ever called by the one task that works on the VM.
     pub(super) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         match timeout(SERVICE_DEADLINE, service.lock(vm, locked)).await {
             Ok(Ok(())) => {}
-            // One that cannot lock has nothing to give free either.
+            // A service that cannot lock has nothing to unlock.
             Ok(Err(refusal)) if Code::of(&refusal) == Some(Code::NotSupported) && !locked => {}
             Ok(Err(refusal)) => return Err(refusal),
             Err(_) => return Err(super::runs::silent("lock a VM")),

@@ -1,8 +1,7 @@
-//! Failover, carried out: what is committed is made so, by the node whose part it is.
+//! Carries out failovers: each node does its part of what is committed.
 //!
-//! A command only commits a wish. This task, at every node, looks at the committed state again and again and does what
-//! is missing, one VM at a time, so that a step that a crash cut off is taken again, and nothing depends on the process
-//! that asked:
+//! A command only commits a request. At every node, this task polls the committed state and does what is missing, one
+//! VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
 //!
 //! - `runs`: the holder makes images, registers a VM and starts it, or stops it and discards them;
 //! - `images`: what a run begins with, made of a point that is whole;
@@ -93,7 +92,7 @@ pub struct Failover {
     replicas: Replicas,
     senders: Senders,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
-    /// Runs that stand as they should, and whether they are final.
+    /// Runs that are in their wanted state, and whether they are final.
     settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
@@ -143,7 +142,7 @@ impl Failover {
         }
     }
 
-    /// What this node does for the failover of a VM; where there is none, what would keep it from running here.
+    /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.
     pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
         let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
         self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
@@ -159,7 +158,7 @@ impl Failover {
         }
         let (this, work) = (self.clone(), work(self.clone()));
         self.node.tasks.spawn(async move {
-            // Given free also where the work panics.
+            // The VM is released even if the work panics.
             let free = Free { this, vm };
             if let Err(refusal) = work.await {
                 tracing::info!(%vm, %refusal, "a step of a failover failed and is tried again");

@@ -1,7 +1,7 @@
 //! Which addresses a run's adapters have: decided once, when it is begun, and kept beside its images.
 //!
-//! What is set later is for the next failover: a VM that runs is not told of other addresses than it was started with,
-//! and neither is one that is started again after a crash.
+//! Later settings apply to the next failover. A VM keeps the addresses that it was started with, also if it is
+//! restarted after a crash.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -34,7 +34,7 @@ struct Decided {
     seeded: bool,
 }
 
-/// What was decided for this run, or is now. The seed comes before what says that it is there.
+/// Loads or makes this run's decision. The seed image is written before the record that names it.
 pub(super) fn decide(
     state: &State,
     replica: &Replica,

@@ -1,4 +1,4 @@
-//! Looking for what keeps a replica here from running: before anybody needs it, and once it is failed over.
+//! Checks what keeps a replica here from running, both in advance and after a failover.
 //!
 //! The program that a VM is started with comes with its description, from the other cluster. Whether it is on this node
 //! shows only here, and must be known before the VM is stopped there.
@@ -20,14 +20,14 @@ use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::not_running;
 use landfall_api::events::Happening;
 
-/// How often a failed-over VM is checked, and a program that was missing: nobody who has installed it need wait.
+/// How often a failed-over VM or a missing program is checked, so that an installation is noticed quickly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a program that was found counts as there: programs go with updates of a node, which take longer than this.
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
 impl Failover {
-    /// Looks again and again. Never ends.
+    /// Checks repeatedly. Never ends.
     pub(super) async fn look_for_obstacles(&self) {
         let (mut rhythm, mut found) = (self.node.rhythm(CHECK_INTERVAL), BTreeMap::<VmId, Time>::new());
         loop {
@@ -46,7 +46,7 @@ impl Failover {
                 } else if !was_found {
                     // The VM may have left before the cluster could commit its definition.
                     drop(self.share_definition(vm).await);
-                    // One that cannot be asked now is asked with the others next time.
+                    // If the VM service does not answer, the next round asks again.
                     let Ok(obstacle) = self.look_for_program(replica).await else { break };
                     if obstacle.is_none() {
                         found.insert(vm, now);
@@ -57,8 +57,8 @@ impl Failover {
         }
     }
 
-    /// As [`Failover::figures`]. What keeps a replica from running here is looked for now: a VM may just have come, or its
-    /// program may just have been installed, and a VM is handed over by this answer.
+    /// As [`Failover::figures`]. Obstacles are checked afresh: a VM may just have come, or its program may just have
+    /// been installed, and a VM's release depends on this answer.
     pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
@@ -87,7 +87,7 @@ impl Failover {
         not_running(replica, promotion, self.node.runs.lock().get(&replica.vm.id)?)
     }
 
-    /// Why the VM's program cannot be started here; `Err` where the VM service does not say.
+    /// Why the VM's program cannot be started here; `Err` if the VM service does not answer.
     async fn look_for_program(&self, replica: &Replica) -> Result<Option<Refusal>, Refusal> {
         let (service, command) = (self.node.vms.service()?, &replica.vm.launch.command);
         if command.is_empty() {

@@ -1,7 +1,6 @@
 //! Ending test failovers that the cluster wants no more, wherever they were begun: VMs first, then their images.
 //!
-//! Images are looked for in folders, of which there is one for each replica of the cluster: where nothing of a test was
-//! found, nothing is looked for each time.
+//! Each replica of the cluster has a folder to search for images, so a folder without a test is not searched each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,7 +21,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::run::tests_in;
 use landfall_vm::service::VmRole;
 
-/// How long a folder without a test counts as one: what stands in a storage that was away is found that much later.
+/// How long a folder counts as free of tests. A test in a storage that was unavailable is found that much later.
 const CLEAN_FOR: Duration = Duration::from_secs(60);
 
 /// Replicas in whose folders nothing of a test was found.
@@ -33,19 +32,19 @@ struct Clean {
 }
 
 impl Clean {
-    /// Whether the folder of `vm` is to be looked at; `tested` where a test of it may be there by now.
+    /// Whether the folder of `vm` is due to be searched; `tested` says that a test may be there by now.
     fn is_due(&self, vm: VmId, tested: bool) -> bool {
         tested || !self.vms.contains(&vm)
     }
 
-    /// Forgets what is too long ago.
+    /// Forgets expired entries.
     fn forget(&mut self, now: Time) {
         if now.since(self.since) >= CLEAN_FOR {
             *self = Self { since: now, vms: BTreeSet::new() };
         }
     }
 
-    /// Takes in that the folders of `looked` have the tests `found`, by VM.
+    /// Records that the folders of `looked` have the tests `found`, by VM.
     fn found(&mut self, looked: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
         self.vms.extend(looked);
         self.vms.retain(|vm| !found.contains_key(vm));
@@ -104,7 +103,7 @@ impl Failover {
         }
     }
 
-    /// Whether the cluster wants a test, as of now and not as of when this node was last in touch.
+    /// Whether the cluster no longer wants a test, by its current state rather than this node's possibly stale one.
     async fn is_unwanted(&self, vm: VmId) -> Result<bool, Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm(test.id) == vm))

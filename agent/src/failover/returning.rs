@@ -81,7 +81,7 @@ impl Failover {
             replica.vm.name
         );
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
-        // Its sender waits for nothing but this. A lost notice is no harm: it tries again automatically.
+        // The sender waits only for this. A lost notice is harmless: the sender retries automatically.
         let state = self.node.state();
         if let Some(peer) = state.peers.get(&replica.primary) {
             drop(peers::first_answer(&self.node, peer, &question::resumed(vm)).await);
@@ -144,7 +144,7 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
         Some(DiskSpec { target: disk.target.clone(), bytes: disk.bytes.min(image.bytes) })
     };
     let found: Vec<DiskSpec> = replica.vm.disks.iter().filter_map(old).collect();
-    // Without any there is no point to build upon, and the first missing one is named.
+    // Without any disk there is no point to build on; the error then names the first missing one.
     if found.is_empty() { replica.vm.disks.clone() } else { found }
 }
 

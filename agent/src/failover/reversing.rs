@@ -18,7 +18,7 @@ use crate::node::question;
 use landfall_api::events::Happening;
 use landfall_vm::service::VmRole;
 
-/// What stands in the way at the other cluster; nothing where it keeps the replica, or could.
+/// The obstacles at the other cluster; none if it keeps the replica, or could.
 pub(crate) async fn ask_to_keep(
     node: &Node,
     state: &State,
@@ -82,7 +82,7 @@ impl Failover {
 
     /// The VM that a failover runs is registered as what it is now.
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        // As of now, not as of when this node was last in touch.
+        // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         if !is_own(&self.node.state(), vm) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! After `cluster recover`: asking the other clusters where the right to run each VM is, and answering those that ask.
 //!
-//! The owner asks for as long as something is unknown, or decided by an operator and not heard of there. An answer is a
-//! commit of the cluster that gives it, so it is no older than the question, and closes what was released in earlier
-//! lives.
+//! The owner asks while a right is unknown, or the other cluster has not learned of an operator's decision. The
+//! answering cluster commits its answer, so the answer is no older than the question. It also closes the releases of
+//! earlier incarnations.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Resul
     peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
 }
 
-/// Answers `from`, as its certificate proved it, whose present life began at `before`.
+/// Answers `from`, as its certificate proved it, whose present incarnation began at `before`.
 pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
     let step = FailoverStep::Account { before, from: from.clone(), contested };
     match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
@@ -89,7 +89,7 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
 }
 
 impl Failover {
-    /// A VM of which an operator has said that it is the other cluster's is stopped where it is.
+    /// Stops each VM that an operator has assigned to the other cluster.
     pub(super) fn reconcile_given_up(&self, state: &State) {
         for vm in state.failovers() {
             let Some(&mark) = vm.unknown_right.filter(|mark| mark.decided == Some(Side::There)) else { continue };

@@ -26,7 +26,7 @@ use landfall_vm::service::{Registration, Run, RunImage, VmService, VmState};
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
 
-/// Which life of the machine this is: what ran in another one runs no more.
+/// The id of this boot: nothing from an earlier boot still runs.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// What is to run.
@@ -101,7 +101,7 @@ impl Failover {
         }
     }
 
-    /// Takes in what the VM service says of a run.
+    /// Records what the VM service reports of a run.
     fn show(&self, run: &Wanted) {
         let Some(report) = self.node.vms.vm(run.vm()) else { return };
         let step = match report.state {
@@ -139,9 +139,9 @@ impl Failover {
             self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
         }
         if !test {
-            // Whoever was cut off learns here that the failover was taken back meanwhile.
+            // A node that was cut off learns here that the failover was taken back meanwhile.
             self.commit(vm, FailoverStep::Start { id }).await?;
-            // It may have been kept off here as a primary, before it came back as a replica.
+            // It may have been locked here as a primary, before it came back as a replica.
             self.set_lock(vm, false).await?;
         }
         self.step(vm, Step::Starting, Some(run.vm()));

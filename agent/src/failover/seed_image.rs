@@ -63,7 +63,7 @@ mod tests {
         }
     }
 
-    /// What a tool prints; `None` where it is not on this machine, which is said loudly.
+    /// A tool's output; `None`, with a loud warning, if the tool is not installed.
     fn printed(tool: &str, arguments: &[&str]) -> Option<String> {
         let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
         let found = std::env::split_paths(&path).map(|folder| folder.join(tool)).find(|tool| tool.exists());

@@ -13,7 +13,7 @@ use crate::node::question;
 pub enum There {
     /// It runs.
     Runs,
-    /// It does not, or not yet, and nothing keeps it from that.
+    /// It does not run, or not yet, and nothing prevents it.
     Off,
     /// This keeps it from running.
     Kept(Refusal),

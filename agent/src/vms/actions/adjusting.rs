@@ -9,8 +9,8 @@ use crate::vms::status::show;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_set::VmSet;
 
-/// Changes interval, points or limit of a VM. The other side is asked first, so that a refusal there leaves nothing
-/// behind here; a change here that then fails is made by the same command once more.
+/// Changes the interval, points or limit of a VM. The other side is asked first, so that its refusal changes nothing
+/// here. If the local change then fails, repeating the command completes it.
 pub async fn set(control: &Parts, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {

@@ -65,7 +65,7 @@ async fn keeper(control: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, 
     Err(unknown(id))
 }
 
-/// Whether a node has removed the branch; with `look`, whether it keeps it.
+/// Whether a node has removed the branch; with `look`, only whether it has it.
 async fn ask(control: &Parts, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
     if member == control.node.me {
         return control.replicas.drop_branch(vm, id, look).await;

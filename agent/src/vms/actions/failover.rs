@@ -1,6 +1,6 @@
 //! The verbs of failover: what stands in the way, what would be done, and the commit that begins it.
 //!
-//! Whatever follows is done by [`crate::failover`] at the node whose part it is; a verb at most waits for it.
+//! [`crate::failover`] does the rest at the responsible node; a verb at most waits for it.
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
@@ -36,8 +36,7 @@ struct Prepared {
     blockers: Vec<Refusal>,
     chosen: Option<Point>,
     choice: Choice,
-    /// The node that is to read the chosen point back before anything begins; `None` where that is not needed, or not
-    /// wanted.
+    /// The node that is to read the chosen point back before anything begins; `None` if that is not needed or wanted.
     to_prove: Option<MemberId>,
 }
 
@@ -80,7 +79,7 @@ async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepare
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
         sound::prove(control, id, member, point, request).await?;
     }
-    // Anew: the proof may have given the replica to another node.
+    // Read the state again: the verification may have moved the replica to another node.
     let state = control.node.state();
     let step = verb::step(&state.vm(id), request.action, &prepared.choice)?;
     if matches!(step, FailoverStep::Start { .. }) {
@@ -110,8 +109,8 @@ fn said(action: FailoverAction) -> &'static str {
     }
 }
 
-/// Planned and unplanned failovers stop something, or run it twice, and taking one back `discards` what the VM wrote:
-/// nobody does that by a slip of the hand.
+/// Requires confirmation: planned and unplanned failovers stop a VM or run it twice, and taking one back `discards`
+/// what the VM wrote.
 fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
     use FailoverAction::{Discard, Planned, Resolve, Unplanned};
     let asked = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
@@ -155,7 +154,7 @@ fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) ->
     Prepared { plan, blockers: Vec::new(), chosen: None, choice, to_prove: None }
 }
 
-/// Looks at everything that a verb depends on.
+/// Checks everything that a verb depends on.
 async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
     let state = control.node.state();
     let mut prepared = blank(control, &state, vm, request);
@@ -260,7 +259,7 @@ fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepa
     prepared.chosen = Some(point.clone());
 }
 
-/// What is to be done before the chosen point runs, of which no damage is known.
+/// Decides what must happen before the chosen point runs. The point has no known damage.
 fn judge(replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
     prepared.plan.verified_at = point.verified_at.map(Into::into);
     let images = &replica.vm.launch.images;

@@ -93,7 +93,7 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
     let mut adapters = spec.adapters.clone();
     let mut home = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
     if role == VmRole::Primary {
-        // What it will have at the other site is not known yet: only what is set here is, and what it has at its home.
+        // Its addresses at the other site are not known yet: only this site's settings and its home addresses are.
         adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
         home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
     }

@@ -26,8 +26,8 @@ pub async fn pause(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
     show(control, &id.into()).await
 }
 
-/// Goes on with it. A primary elsewhere is told, so that it need not wait for its next try; a lost notice costs only
-/// that.
+/// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
+/// that wait.
 pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = replicated(control, vm).await?;
     let node = &control.node;

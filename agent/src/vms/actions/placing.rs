@@ -17,17 +17,17 @@ use landfall_api::shapes::vm::{PassedOver, VmEnable};
 /// How long the replica's cluster may take.
 const PLACE_DEADLINE: Duration = Duration::from_secs(20);
 
-/// The first level in which what an image is like can be said.
+/// The first level that can describe images.
 const SAYS_IMAGES: Level = Level(2);
 
-/// The formats of the images of `vm`, where this cluster can commit them.
+/// The formats of the images of `vm`, if this cluster can commit them.
 pub(crate) fn formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
     let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
     let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
     if level >= SAYS_IMAGES { formats.collect() } else { BTreeMap::new() }
 }
 
-/// What the images of `vm` take of its disks; `None` where that is not known of each, or is all of them.
+/// The allocated bytes of the images of `vm`; `None` if that is unknown for any, or all are fully allocated.
 fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
     let of = |target: &DiskTarget| images.iter().find(|image| image.target == *target)?.allocated;
     let sum = |bytes: u64, more: u64| bytes.saturating_add(more);

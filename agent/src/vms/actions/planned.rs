@@ -85,8 +85,8 @@ pub(crate) async fn prepare_there(
     }
 }
 
-/// What the service of the node that has the VM notes of it. If that is not known in time, the node checks it itself
-/// before it stops the VM.
+/// The notes on the VM from its node's VM service. If they do not arrive in time, that node checks them itself before
+/// it stops the VM.
 async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
     match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true)) {

@@ -17,14 +17,14 @@ use landfall_api::shapes::point::{
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::WaitSeconds;
 
-/// How long the export of a point may take where nothing else is asked: a terabyte at 100 MB/s.
+/// How long the export of a point may take by default: a terabyte at 100 MB/s.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
 pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
     let (id, member, holder) = holder_of(control, vm).await?;
     match &holder.fault {
-        // No point and a fault is not an empty list: the points are there, or were.
+        // With a fault, an empty list would mislead: the points exist, or existed.
         Some(fault) if holder.points.is_empty() => Err(Refusal::new(Class::Failed, "replica_unusable", fault.clone())
             .remedy(
                 "correct the fault on the node that receives the replica; `landfall vm locate VM` shows this node",
@@ -33,8 +33,7 @@ pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, 
     }
 }
 
-/// Puts down for each point which nodes list it and where it is damaged, as each of them says that has a copy and
-/// answers.
+/// Records for each point which nodes list it and where it is damaged, from the answers of the nodes that have a copy.
 async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
     let state = control.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
@@ -84,7 +83,7 @@ pub(crate) async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId,
     Ok((id, member, holder))
 }
 
-/// The point that was asked for; the newest that can be restored where none was.
+/// The requested point; by default the newest that can be restored.
 pub(crate) fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
     let point = match asked {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),

@@ -127,7 +127,7 @@ async fn ask(control: &Parts, vm: VmId, member: MemberId, point: u64, begin: boo
     question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, "holder_unreachable").await
 }
 
-/// How long a failover waits for its point to be read where no other time was given.
+/// How long a failover waits for its point to be read by default.
 const FAILOVER_SECONDS: u64 = 45;
 
 /// Reads the chosen point back before anything is begun from it. A damaged one is refused.

@@ -24,8 +24,8 @@ const AT_ONCE: usize = 16;
 /// The code of a wait that has ended first.
 const TIMED_OUT: &str = "timed_out";
 
-/// Refuses to replicate a VM of this node to `to` where that cluster answers, and none of its data ports does. A VM of
-/// another node is left to that node, whose ways are its own.
+/// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
+/// another node is not checked, because that node has its own routes.
 pub(crate) async fn check_data_ports(control: &Parts, vm: &VmSelector, to: &Fqdn) -> Result<(), Refusal> {
     let node = &control.node;
     let id = resolve(node, vm).await?;
@@ -73,7 +73,7 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
     ))
 }
 
-/// `refusal` of a wait for the first point, with what mends the reason why there is none.
+/// Adds to the `refusal` of a wait for the first point a remedy for the cause.
 pub(crate) async fn with_remedy(control: &Parts, vm: &VmSelector, refusal: Refusal) -> Refusal {
     if refusal.code != TIMED_OUT {
         return refusal;

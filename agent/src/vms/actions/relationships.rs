@@ -31,10 +31,10 @@ use landfall_vm::service::{fault_beside_untracked, fault_without};
 /// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
 
-/// How long `vm enable` waits until the images of a VM that was just found have been looked at.
+/// How long `vm enable` waits until the images of a VM that was just found have been inspected.
 const MEASURE_WAIT: Duration = Duration::from_secs(5);
 
-/// How often a wait looks again.
+/// How often a wait polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the replica is received: of a replica here, or of a primary by what its CAP answers.
@@ -86,7 +86,7 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
             if known.is_empty() { "none".to_owned() } else { known.join(", ") }
         )));
     }
-    // Checked where it is committed, too; by then the other side would have placed a replica.
+    // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let replicated = without(&local.vm, &request.exclude)?;
     let images = places::images(control, &host, id).await;
@@ -116,8 +116,8 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
     Ok(detail)
 }
 
-/// The VM as it is on a live node, without a fault of a disk that is replicated, and the node. One that was found a moment
-/// ago is waited for: its images are looked at in the background.
+/// The VM as a live node reports it, without a fault of a replicated disk, and that node. Waits for a newly found VM,
+/// whose images are inspected in the background.
 async fn measured(node: &Node, vm: &VmSelector, id: VmId, request: &VmEnable) -> Result<(NodeName, LocalVm), Refusal> {
     if request.untracked && request.frequency_seconds != Frequency::QuarterHour {
         let seconds = u32::from(request.frequency_seconds).to_string();
@@ -263,7 +263,7 @@ pub async fn transfer(control: &Parts, vm: &VmSelector, request: VmMove) -> Resu
     Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
 }
 
-/// Waits, where the caller waits at all, until the replica has a point: before that there is nothing to hand over.
+/// If the caller waits, waits until the replica has a point: before that there is nothing to transfer.
 async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     if replica.acknowledged {
         return Ok(());

@@ -118,8 +118,8 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// What ends the replication of a VM that is failed over to this cluster for good: `None` where it is not. Refused
-/// while the other cluster answers that it has the VM, too: then there is a better way.
+/// The step that ends for good the replication of a VM that is failed over to this cluster; `None` for any other VM.
+/// Refused while the other cluster reports that it has the VM too, because then there is a better way.
 pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
         return Ok(None);
@@ -138,7 +138,7 @@ pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Resul
     Ok(Some(FailoverStep::Detach { id: promotion.id }))
 }
 
-/// Where this cluster runs the branch that is kept: the other one decides so, by commit.
+/// If this cluster runs the branch that is kept, asks the other cluster to commit that decision.
 pub(crate) async fn ask_to_give_up(control: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;

@@ -1,4 +1,4 @@
-//! `failover resolve` of a VM of which this cluster does not know whether it may run it, since it was recovered.
+//! `failover resolve` for a VM whose right to run is unknown since `cluster recover`.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Right, Side};

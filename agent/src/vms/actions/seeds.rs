@@ -15,7 +15,7 @@ use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::WaitSeconds;
 
-/// How long a seed may take where nothing else is asked: a terabyte at 100 MB/s.
+/// How long a seed may take by default: a terabyte at 100 MB/s.
 const SEED_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// Writes or takes a seed.

@@ -50,18 +50,18 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<
         Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm} for {from}"))
             .field("vm")
     })?;
-    // Nor is said what became of it: that may be lost.
+    // The outcome is not reported either: its record may be lost.
     state.refuse_unknown(vm)?;
     let taking = wish == HandOffRequest::Take;
     let standing = state.hand_off(vm, from, id, order);
-    // It would run nowhere: its own cluster, which has stopped it, starts it again.
+    // With an obstacle the VM would run nowhere, so its own cluster must start it again.
     let obstacle = match taking && standing == HandOff::Open {
         true => obstacle(control, &state, replica).await,
         false => None,
     };
     let step = match wish {
         HandOffRequest::Look => return Ok(ControlAnswer::HandOff(standing)),
-        // Declined for good: whatever is here of the content, and nothing may be.
+        // A decline is final, whatever content is here, even none.
         HandOffRequest::Take if standing == HandOff::Declined => return Ok(ControlAnswer::HandOff(standing)),
         HandOffRequest::Take if obstacle.is_none() => {
             let point = present(&holder_of(control, &state, replica).await?, point)?;
@@ -81,8 +81,8 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<
     }
 }
 
-/// The newest point here; refused where its content is not the released one. Its number may be higher: a sender that
-/// was about to take the next instant of the stopped VM has sent the same content once more.
+/// The newest point here; refused if its content is not the released one. Its number may be higher: a sender that was
+/// about to take the next instant of the stopped VM has sent the same content once more.
 fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
     let newest = holder.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
     if let Some(newest) = newest
@@ -111,7 +111,7 @@ pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Res
     figures.and_then(|figures| figures.holder).ok_or_else(silent)
 }
 
-/// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` where it does not answer.
+/// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` if it does not answer.
 pub async fn run_figures(
     control: &Parts,
     state: &State,
@@ -151,7 +151,7 @@ async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> Cont
     }
 }
 
-/// Whether the VM, replicated between `from` and this cluster, runs here: `None` where that is not known.
+/// Whether the VM, replicated between `from` and this cluster, runs here: `None` if that is not known.
 pub async fn runs(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &control.node;
     let state = node.state();

@@ -32,8 +32,8 @@ pub struct ReturnRequest {
     pub check: bool,
 }
 
-/// `from` runs the VM and wants this cluster to keep a replica: everything that stands in the way, or nothing where it
-/// is so, or could be.
+/// `from` runs the VM and asks this cluster to keep a replica. Answers with all obstacles; none if the replica is kept,
+/// or could be.
 pub async fn retain_replica(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
     match carry_out(control, from, asked).await {
         Ok(blockers) => ControlAnswer::Return { blockers },
@@ -144,7 +144,7 @@ pub fn branch_of(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
 /// `from` keeps its own branch of the VM, or only asks what became of this cluster's: `Declined` once that is over.
 pub async fn abandon(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
     match became(&control.node.state(), from, vm, id, look) {
-        // For good: so not by what is applied here, which may be older than the branch.
+        // This answer is final, so it must not rest on local state, which may be older than the branch.
         HandOff::Declined => match control.node.proposer.commit(Command::Probe).await {
             Ok(_) => ControlAnswer::HandOff(became(&control.node.state(), from, vm, id, look)),
             Err(refusal) => ControlAnswer::Refused(refusal),
@@ -158,10 +158,10 @@ pub async fn abandon(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, lo
     }
 }
 
-/// What became of the branch `id`: `Declined` where it is over, `Open` where it stands and is not being dropped.
+/// What became of the branch `id`: `Declined` if it is over, `Open` if it exists and is not being dropped.
 fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
-        // A VM that was detached is outside of the relationship: whoever keeps the other branch goes on alone.
+        // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
         let stands = state.primaries.contains(&vm) || (look && state.lineage(vm) == Some(id));
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }

@@ -1,4 +1,4 @@
-//! Which VMs there are, replicated or not, and what the nodes know of each: asked for when somebody wants to know.
+//! Collects on demand which VMs exist, replicated or not, and what the nodes know of each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::node::vm_list;
 use crate::vms::parts::Parts;
 use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 
-/// How long a node may take to tell what it knows of a VM.
+/// How long a node may take to report what it knows of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// All VMs: replicated ones, and those that only run here.
@@ -29,8 +29,8 @@ pub(crate) struct Census {
     pub(crate) local: BTreeMap<VmId, (NodeName, LocalVm)>,
 }
 
-/// The VMs of one node; `None` where it does not answer, or its VM service says nothing. Nobody waits for a node that is
-/// seen to be gone: whoever types a VM's name has reason to hurry then.
+/// The VMs of one node; `None` if it or its VM service does not answer. A node that is seen to be gone is not awaited,
+/// because the operator is then in a hurry.
 pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>> {
     if member.id == node.me {
         return node.vms.vms().map(|_| node.vms.local());
@@ -41,8 +41,8 @@ pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>
     vm_list::of_member(node, member.id, FIGURES_DEADLINE).await
 }
 
-/// What `member` answers to what agents of the first release do not know, or why it says nothing. Nobody waits for a node
-/// that is seen to be gone.
+/// The answer of `member` to a request that agents of the first release do not know, or why there is none. A node that
+/// is seen to be gone is not awaited.
 pub(crate) async fn ask<A>(
     node: &Node,
     member: &Member,
@@ -83,8 +83,8 @@ pub(crate) async fn census(node: &Node) -> Census {
     Census { local }
 }
 
-/// Finds the VM that a request names. A name is asked for at every node: a VM that was made anew under its old name is
-/// another one than the VM that is replicated, and which of the two is meant is not ours to guess.
+/// Finds the VM that a request names. Every node is asked for a name: a VM that was recreated under its old name
+/// differs from the replicated one, and Landfall does not guess which is meant.
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
     let state = node.state();
     let committed = committed_names(&state);
@@ -129,7 +129,7 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
     replicas.chain(primaries).collect()
 }
 
-/// What `member` knows of `vm`; `None` where it does not answer.
+/// What `member` knows of `vm`; `None` if it does not answer.
 pub(crate) async fn figures(control: &Parts, member: MemberId, vm: VmId) -> Option<Figures> {
     let node = &control.node;
     if member == node.me {

@@ -142,7 +142,7 @@ fn branch(rival: &Rival) -> FailoverBranch {
     }
 }
 
-/// What `member` does for the failover of `vm`; refused where it does not answer.
+/// What `member` does for the failover of `vm`; refused if it does not answer.
 async fn figures(control: &Parts, state: &State, member: MemberId, vm: VmId) -> Result<Option<RunFigures>, Refusal> {
     release::run_figures(control, state, member, vm).await.map_err(|silent| {
         let node = name(state, member);

@@ -1,4 +1,4 @@
-//! `vm list` and `vm show`: what is replicated, how it stands and how well it is.
+//! `vm list` and `vm show`: the replicated VMs, their state and their health.
 
 pub(crate) mod census;
 pub(crate) mod failover_status;
@@ -61,7 +61,7 @@ fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
     VmStatus { primary_host: Some(host.to_string()), ..blank(&vm.vm, role, view) }
 }
 
-/// One VM, if it is replicated. `is_down`: an operator takes it for down, whatever the nodes report.
+/// One VM, if it is replicated. `is_down`: an operator considers it down, whatever the nodes report.
 pub(crate) async fn of_replicated(control: &Parts, vm: VmId, is_down: bool) -> Option<VmStatus> {
     let state = control.node.state();
     let record = state.vm(vm);
@@ -183,7 +183,7 @@ async fn replica_status(
     let if_died = recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
     let newest = newest(points);
-    // A reversal has made the replica, and this point of disks that were off since before that.
+    // A reversal made this replica, and made this point from disks that were already off.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
     (reports.seen.may_be_down, reports.lost) = (is_down, lost.map(|age| (age, if_died)));
@@ -306,7 +306,7 @@ fn sent_point(sender: &SenderFigures) -> Option<PointMark> {
     flight.or_else(|| sender.acknowledged.as_ref().map(Into::into))
 }
 
-/// The newest of `points` whose holder was sure of itself when it had proven it.
+/// The newest of `points` whose holder had confirmed its role when it verified the point.
 fn verified(points: &[Point]) -> Option<PointMark> {
     points.iter().rev().find(|point| point.state == PointState::Listed).map(Into::into)
 }

@@ -42,7 +42,7 @@ pub(crate) async fn of(node: &Node, vm: VmId) -> Vec<String> {
 pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     let state = node.state();
     let names = committed_names(&state);
-    // Files that travel are a matter only if the other site cannot use them.
+    // Files that travel matter only if the other site cannot use them.
     let is_older = |vm| {
         let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
         peer.is_some_and(|peer| peer.list.level.0 < Level(4))

@@ -26,7 +26,7 @@ async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles,
     ask(&control.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
-/// The images that `vm` uses at `node`; none where that cannot say.
+/// The images that `vm` uses at `node`; none if the node cannot report them.
 pub(crate) async fn images(control: &Parts, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
     let state = control.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
@@ -41,7 +41,7 @@ pub(crate) async fn add(control: &Parts, shown: &mut VmDetail) {
     take_in(join_all(asked).await, &control.node.name, shown);
 }
 
-/// Takes in what the nodes have said. Of images on several nodes those count that are where the VM is.
+/// Merges the nodes' reports. If several nodes have images, those of the VM's node count.
 fn take_in(reports: Vec<NodeFiles>, me: &NodeName, shown: &mut VmDetail) {
     let at = [&shown.status.primary_host, &shown.status.replica_host].into_iter().flatten();
     let at: Vec<String> = at.cloned().collect();

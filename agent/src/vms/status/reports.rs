@@ -39,7 +39,7 @@ pub(super) async fn of(control: &Parts, state: &State, vm: &VmRecord<'_>) -> Rep
     Reports { seen, run, silent_since, lost: None }
 }
 
-/// The next step of a VM that an operator takes for down, as a remedy.
+/// The next step of a VM that an operator considers down, as a remedy.
 pub(crate) async fn if_down(control: &Parts, vm: VmId) -> Option<String> {
     Some(super::of_replicated(control, vm, true).await?.next?.sentence)
 }

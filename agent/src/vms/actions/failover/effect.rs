@@ -20,10 +20,10 @@ use landfall_api::shapes::next::Need;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
 
-/// How often a wait looks again.
+/// How often a wait polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Faults that go without anybody's help.
+/// Faults that clear without an operator.
 const PASSING: [&str; 5] = ["node_silent", "vm_service_silent", "vm_service_unreachable", "libvirt_silent", "damaged"];
 
 /// For how long a test may fail to start before the wait ends: several tries.
@@ -107,7 +107,7 @@ async fn runs_at_primary(control: &Parts, state: &State, vm: VmId) -> bool {
     matches!(first_answer(&control.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
 }
 
-/// What a planned failover still lacks: that the VM runs at the other cluster. Refused where it runs here again.
+/// What a planned failover still lacks: that the VM runs at the other cluster. Refused if it runs here again.
 async fn runs_there(control: &Parts, state: &State, vm: VmId, id: PromotionId) -> Result<Option<String>, Refusal> {
     // By now its replication may be reversed: then it runs there.
     let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };

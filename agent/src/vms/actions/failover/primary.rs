@@ -40,7 +40,7 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
     };
     match found {
         Ok(warning) => prepared.plan.warnings.push(warning),
-        // First: whoever forces something else must know of this.
+        // First in the list, so that an operator who forces past another blocker sees it.
         Err(blocker) => prepared.blockers.insert(0, blocker),
     }
 }

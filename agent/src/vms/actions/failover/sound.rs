@@ -1,5 +1,5 @@
-//! A point that is damaged where the replica is held is repaired out of another copy before anything runs from it. Where
-//! that fails, a node whose copy is whole becomes the holder: nobody begins with damage while good data exists.
+//! A point that is damaged at the holder is repaired from another copy before anything runs from it. If that fails, a
+//! node with a whole copy becomes the holder: no VM starts from damage while good data exists.
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
@@ -14,8 +14,8 @@ use crate::vms::parts::Parts;
 use crate::vms::status::census::{copies, name};
 use landfall_api::events::Happening;
 
-/// Has a point that is known to be damaged at its holder repaired first, where another node has it whole. Else it is
-/// refused, or begun with, where `request` forces that.
+/// Plans the repair of a point with known damage at its holder, if another node has it whole. Otherwise the point is
+/// refused, unless `request` forces it.
 pub(super) async fn plan(
     control: &Parts,
     state: &State,
@@ -64,8 +64,8 @@ fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: Failo
     Refusal::new(Class::Refused, Code::Damaged.word(), message).field("point").remedy(remedy)
 }
 
-/// Reads the chosen point back where the replica is held, which repairs it. What stays damaged there is taken from a node
-/// that has it whole, and with `force` from the holder where there is none.
+/// Reads the chosen point back at the holder, which repairs it. If damage remains, a node with a whole copy is used. If
+/// there is none, `force` uses the holder's.
 pub(super) async fn prove(
     control: &Parts,
     vm: VmId,
@@ -75,7 +75,7 @@ pub(super) async fn prove(
 ) -> Result<(), Refusal> {
     let read = |member| proofs::before_failover(control, vm, member, point, request.wait_seconds);
     let refusal = match request.skip_verify {
-        // Only of a point that is known to be damaged it is asked then: nobody waits until it is read.
+        // This case arises only for a point with known damage, so no reading is awaited.
         true => proofs::damaged(point, "it was read back before"),
         false => match read(holder).await {
             Ok(()) => return Ok(()),
