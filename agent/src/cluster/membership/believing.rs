@@ -1,4 +1,4 @@
-//! Whom this node believes: kept in step with the committed state.
+//! Keeps this node's TLS trust in step with the committed state.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust
     ClusterTrust { cap: found.cap.clone(), cas: line.trusted(), list }
 }
 
-/// Has a node that has not applied anything yet believe whom it believed when it stopped: its own cluster as it
-/// remembers or was enrolled in it, and the paired ones by its log, whether or not the last entries count. The members
-/// so remembered.
+/// Restores the trust that this node had when it stopped, before it has applied anything. Its own cluster comes from
+/// the remembered list or the enrolment; paired clusters come from its log, committed or not. Returns the remembered
+/// members.
 pub async fn at_first(
     trust: &Trust,
     identity_files: &IdentityFiles,
@@ -41,8 +41,8 @@ pub async fn at_first(
 /// Keeps trust, the consensus wire and the remembered list in step with the committed state: a removed member or peer
 /// is out of every connection as soon as its removal is applied here (R11).
 ///
-/// Right after a start the applied state may be older than what [`at_first`] found: nobody who was removed since is
-/// believed again meanwhile.
+/// Right after a start the applied state may be older than what [`at_first`] found. A removed node is not trusted again
+/// meanwhile.
 pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
     if !planted::is(Bug::SnapshotBelieved) {
         node.consensus.caught_up().await;

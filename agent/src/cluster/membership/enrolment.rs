@@ -26,13 +26,13 @@ const KEY_FILE: &str = "node.key";
 const ENROLMENT_FILE: &str = "enrolment";
 /// The members as last applied.
 const MEMBERS_FILE: &str = "members";
-/// The CA's private key, PKCS #8, where this node may issue.
+/// The CA's private key, PKCS #8, if this node may issue.
 const CA_KEY_FILE: &str = "ca.key";
 
-/// The private key of the CA that is to follow, or follows, while the CA is rotated.
+/// The private key of the next CA, during a rotation.
 const NEXT_CA_KEY_FILE: &str = "ca.next.key";
 
-/// Everything that a node has as a member, in the order in which it is set aside: without the first it is none.
+/// A member's files, in the order in which they are set aside. Without the first, the node is no member.
 const MEMBERSHIP: [&str; 7] =
     [ENROLMENT_FILE, MEMBERS_FILE, CA_KEY_FILE, NEXT_CA_KEY_FILE, KEY_FILE, STORE_FOLDER, SENDERS_FOLDER];
 
@@ -55,7 +55,7 @@ pub struct Enrolment {
     pub certificate: Vec<u8>,
     /// What `cluster init` recorded.
     pub found: Found,
-    /// The members when it joined: whom to ask first.
+    /// The members when it joined, which it asks first.
     pub members: MemberList,
     /// The cluster's CAs as this node last knew them.
     pub line: CaLine,
@@ -89,7 +89,7 @@ impl IdentityFiles {
         Ok(key)
     }
 
-    /// The enrolment, where there is one; refused where it is another node's.
+    /// The enrolment, if there is one; refused if it belongs to another node.
     pub fn enrolment(&self, node: &NodeName) -> Result<Option<Enrolment>, Refusal> {
         let read = self.read(ENROLMENT_FILE)?;
         let Some(bytes) = read else { return Ok(None) };
@@ -103,26 +103,26 @@ impl IdentityFiles {
         Ok(Some(enrolment))
     }
 
-    /// Keeps an enrolment, and with it the keys of the CAs that count where this node may issue. Keys are written
-    /// first: an enrolment without them could never issue, a key without an enrolment is ignored.
+    /// Stores an enrolment, with the keys of the valid CAs if this node may issue. Keys are written first: an enrolment
+    /// without them could never issue, while a key without an enrolment is ignored.
     pub fn enrol(&self, enrolment: &Enrolment, ca_keys: &[CaKey]) -> Result<(), Refusal> {
         self.take_keys(ca_keys)?;
         let bytes = codec::encode(enrolment).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
         self.write(ENROLMENT_FILE, &bytes)
     }
 
-    /// Keeps the keys of the CAs that count, oldest first; none changes nothing.
+    /// Stores the keys of the valid CAs, oldest first. An empty list changes nothing.
     pub fn take_keys(&self, ca_keys: &[CaKey]) -> Result<(), Refusal> {
         [CA_KEY_FILE, NEXT_CA_KEY_FILE].into_iter().zip(ca_keys).try_for_each(|(name, key)| self.write(name, &key.0))
     }
 
-    /// Keeps the key of the CA that is to follow.
+    /// Stores the key of the next CA.
     pub fn retain_next(&self, key: &CaKey) -> Result<(), Refusal> {
         self.write(NEXT_CA_KEY_FILE, &key.0)
     }
 
-    /// Where the key that was kept for the next CA is that of the present one by now, `present` (DER), makes it the
-    /// CA's key and forgets the one before. Another key may be kept for the next one only after that.
+    /// If the stored next key belongs to the CA `present` (DER), makes it the CA's key and drops the old one. Only then
+    /// may another next key be stored.
     pub fn promote_next(&self, present: &[u8]) -> Result<(), Refusal> {
         let Some(key) = self.read(NEXT_CA_KEY_FILE)?.filter(|key| Authority::from_parts(key, present).is_ok()) else {
             return Ok(());
@@ -131,7 +131,7 @@ impl IdentityFiles {
         self.files.remove(NEXT_CA_KEY_FILE).map(drop).map_err(|error| out_of_reach(NEXT_CA_KEY_FILE, &error))
     }
 
-    /// The CA with the certificate `ca`, DER, where this node has its key.
+    /// The CA with the certificate `ca`, DER, if this node has its key.
     pub fn authority(&self, ca: &[u8]) -> Result<Option<Authority>, Refusal> {
         for name in [CA_KEY_FILE, NEXT_CA_KEY_FILE] {
             let Some(key) = self.read(name)? else { continue };
@@ -149,13 +149,13 @@ impl IdentityFiles {
         Ok(authorities.into_iter().flatten().map(|authority| CaKey(authority.pkcs8().to_vec())).collect())
     }
 
-    /// The members as last applied: whom to ask after a restart, before the log says it again.
+    /// The members as last applied. A restarted node asks them until the log gives the list again.
     pub fn members(&self) -> Result<Option<MemberList>, Refusal> {
         let read = self.read(MEMBERS_FILE)?;
         read.map(|bytes| codec::decode(&bytes).map_err(|error| unreadable(MEMBERS_FILE, &error))).transpose()
     }
 
-    /// Keeps the members as they are now.
+    /// Stores the members as they are now.
     pub fn remember(&self, members: &MemberList) -> Result<(), Refusal> {
         let bytes = codec::encode(members).map_err(|error| unreadable(MEMBERS_FILE, &error))?;
         self.write(MEMBERS_FILE, &bytes)
@@ -166,8 +166,8 @@ impl IdentityFiles {
         storage.set_aside(folder, &MEMBERSHIP, aside)
     }
 
-    /// Sets aside what a departure has left in `folder` that broke off: a node without an enrolment is no member,
-    /// whatever else is there.
+    /// Sets aside what an interrupted departure left in `folder`. A node without an enrolment is no member, whatever
+    /// other files it has.
     pub fn clear(storage: &dyn Storage, folder: &Path, aside: &str) -> Result<(), Refusal> {
         storage.set_aside(folder, &[MEMBERS_FILE, STORE_FOLDER, SENDERS_FOLDER], aside).map(drop)
     }
@@ -193,8 +193,8 @@ impl Enrolment {
     }
 }
 
-/// What makes the node called `node` a member, and no longer where it is moved away. VMs and replicas may lie beside
-/// it.
+/// Names the files that make `node` a member; moving them away ends the membership. VMs and replicas may lie beside
+/// them.
 fn start_over(data_dir: &str, node: &str) -> String {
     let [aside, enrolment, key] = ["aside", ENROLMENT_FILE, KEY_FILE].map(|name| format!("{data_dir}/{name}"));
     format!(
@@ -205,7 +205,7 @@ fn start_over(data_dir: &str, node: &str) -> String {
     )
 }
 
-/// `refusal` of the store in `folder`, with what to do where its own remedy does not help.
+/// `refusal` of the store in `folder`, with what to do if its own remedy does not help.
 pub fn or_start_over(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusal {
     let data_dir = folder.parent().unwrap_or(folder).to_string_lossy();
     let remedy = refusal.remedy.clone().unwrap_or_default();
@@ -221,7 +221,7 @@ pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
     or_start_over(refusal.remedy("restore it, or mount its file system"), folder, node)
 }
 
-/// The system does not let this agent have a file.
+/// The system denies this agent access to a file.
 fn out_of_reach(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, "data_folder", format!("{name} in the data folder cannot be read: {error}"))
         .field("data_dir")

@@ -23,7 +23,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// Takes part for as long as the task is not dropped.
 pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>) {
-    // Of two lives the later one counts, also on a board that begins in 1970 each time.
+    // The later of two starts must win, even on a board whose clock begins in 1970 each time.
     let started = node.trust.time(node.outside.clock.wall());
     loop {
         let state = node.state();
@@ -45,15 +45,15 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
             Err(refusal) => tracing::error!(%refusal, "gossip"),
         }
         sleep(RESTART_PAUSE).await;
-        // Older versions take the address that the list had when a connection began for the sender's.
+        // Older versions identify the sender by the address that the list had when the connection began.
         let links = node.calls.endpoint(Alpn::Gossip).links();
         let own = |link: &&Link| link.alpn() == Alpn::Gossip && link.direction() == Direction::Outbound;
         links.iter().filter(own).for_each(|link| link.close(Close::Done, "gossip starts again"));
     }
 }
 
-/// Takes part until gossip ends, or the member list has another address of this node than `address`: the others believe
-/// it under the listed one alone.
+/// Takes part until gossip ends or this node's listed address differs from `address`: the others accept it only under
+/// the listed one.
 async fn take_part(
     node: &Node,
     gossip: &Gossip,

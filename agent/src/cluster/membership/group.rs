@@ -18,8 +18,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Entries that a member may lack and still count as caught up: a heartbeat's worth on a busy cluster.
 const LAG_MAX: u64 = 100;
 
-/// How long a voter must have been held for dead before another one votes in its place, in times of `node_down_after`:
-/// a minute with the default, so that a restart changes nothing.
+/// How long a voter must have been considered dead before another one votes in its place, in multiples of
+/// `node_down_after`: a minute with the default, so that a restart changes nothing.
 const VOTER_PATIENCE: u32 = 12;
 
 /// Voters of a cluster that tolerates a loss: up to this number, each member that has the log becomes one immediately.
@@ -62,7 +62,7 @@ async fn carry_out(consensus: &Consensus, change: &Change) -> Result<(), landfal
     }
 }
 
-/// `steady` remembers from one look to the next since when each member answers.
+/// `steady` remembers from one check to the next since when each member answers.
 fn group_of(node: &Node, steady: &mut BTreeMap<MemberId, Time>) -> Group {
     let (state, status, now) = (node.state(), node.consensus.status(), node.outside.clock.now());
     let caught_up = status

@@ -34,7 +34,7 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(20);
 /// Agents followed from one answer to the next before giving up: an invitation names three, each may name others.
 const HOPS_MAX: usize = 8;
 
-/// The word for a ticket that this cluster does not have. Older versions have none of the number [`BY_KEY`] either.
+/// The code for an unknown ticket. Older versions also answer it for the number [`BY_KEY`].
 const UNKNOWN_TOKEN: &str = "unknown_token";
 
 /// Answers one join request that came over `link`.
@@ -216,7 +216,7 @@ async fn ask_one(
     }
 }
 
-/// Why there is no connection to `agent`: where it is of another cluster than the invitation's, only a new one helps.
+/// Why there is no connection to `agent`. If it belongs to another cluster, only a new invitation helps.
 fn not_reached(agent: SocketAddr, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
     let DialError::Untrusted { distrust, .. } = error else {
         return match invitation.ticket {

@@ -68,10 +68,10 @@ impl Wire for RaftWire {
     }
 }
 
-/// Answers a call of `caller`, who may take part; nothing where it is not to be answered.
+/// Answers a call of `caller`, who may take part; `None` if it must not be answered.
 ///
-/// Consensus believes whoever calls, so a member that has gone bad is believed about itself alone: a call names its
-/// leader or its candidate, and that must be the one who calls.
+/// Consensus trusts every caller, so a member may speak only for itself: the leader or candidate that a call names must
+/// be the caller.
 pub async fn serve(node: &Node, caller: &Caller, call: RaftFrame) -> Option<RaftFrame> {
     if !rollback::may_serve(node).await {
         return None;

@@ -1,7 +1,7 @@
-//! Announcing this node's addresses after its file has got others than the member list has.
+//! Announces this node's addresses if its file has others than the member list.
 //!
-//! The others call it where it was. So it calls them: its key proves who it is, and the owner commits the new addresses.
-//! Every other node dials it there until then ([`Calls::redirect`]), so that a majority that has moved can elect an owner.
+//! The others still call its old address, so it calls them. Its key identifies it, and the owner commits the new
+//! addresses. Until then the others dial them directly ([`Calls::redirect`]), so a moved majority can elect an owner.
 //!
 //! [`Calls::redirect`]: landfall_proto::calls::Calls::redirect
 
@@ -38,8 +38,8 @@ pub fn listed(member: &Member) -> NodeAddresses {
     NodeAddresses { control: member.control, data: member.data }
 }
 
-/// Says that the node's file announces an address which this machine does not have, if that is so. A router may translate
-/// it, so it is no error.
+/// A warning if the node's file announces an address that this machine lacks. A router may translate the address, so it
+/// is no error.
 pub fn not_here(node: &Node) -> Option<String> {
     let here = node.outside.net.addresses();
     let absent = |(_, address): &(&str, SocketAddr)| !address.ip().is_loopback() && !here.contains(&address.ip());
@@ -99,7 +99,7 @@ fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
     node.events.record(Happening::info("node_readdressed", message).node(&node.name));
 }
 
-/// Has the owner commit the addresses, whichever node that is; why it refuses them, if it does.
+/// Has the owner commit the addresses. Returns its refusal, if any.
 async fn announce(node: &Node, list: &MemberList, own: NodeAddresses) -> Option<Refusal> {
     let NodeAddresses { control, data } = own;
     let command = Command::Readdress { member: node.me, control, data };
@@ -128,7 +128,7 @@ async fn announce(node: &Node, list: &MemberList, own: NodeAddresses) -> Option<
     join_all(asked).await.into_iter().flatten().next()
 }
 
-/// Takes in that `from` has announced its own addresses, where `command` does that.
+/// Records the new addresses of `from`, if `command` announces them.
 pub fn take_in(node: &Node, from: &Member, command: &Command) {
     if let Command::Readdress { member, control, data } = command
         && *member == from.id

@@ -30,10 +30,10 @@ use crate::node::question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
-/// How often a node looks at its certificate, and tries again.
+/// How often a node checks its certificate, and tries again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How soon a node tries again what a rotation of the CA waits for.
+/// The pause before a node retries a step that a rotation of the CA waits for.
 const ROTATION_RETRY: Duration = Duration::from_secs(1);
 
 /// How soon a node whose certificate has ended tries again: nobody accepts its connections meanwhile.
@@ -42,7 +42,7 @@ const LAPSED_RETRY: Duration = Duration::from_secs(2);
 /// How long a node has no leader before it asks whether its CA was retired while it was off. Elections end sooner.
 const LEADER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Within how long nodes begin to take a certificate of a new CA, each at a moment of its own.
+/// The period over which the nodes' requests for a certificate of a new CA are spread.
 const ROTATION_SPREAD_MS: u128 = 500;
 
 /// How long one agent may take to issue a certificate.
@@ -88,8 +88,8 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
     }
 }
 
-/// Takes a certificate of the CA that counts now, where this node was off while its own CA was retired. The certificate
-/// that it has looks good here, and nobody else accepts it.
+/// Gets a certificate of the current CA if this node's CA was retired while it was off. Its old certificate looks valid
+/// here, but no other node accepts it.
 async fn follow_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(), Refusal> {
     if node.since.elapsed() < LEADER_PATIENCE || owner::hears(node) {
         return Ok(());
@@ -101,7 +101,7 @@ async fn follow_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(
     }
 }
 
-/// Done once the committed CAs are others than those of `seen`.
+/// Completes when the committed CAs differ from those at `seen`.
 async fn another_line(states: &mut watch::Receiver<Arc<State>>, seen: Position) {
     if states.wait_for(|state| state.ca.line.changed > seen).await.is_err() {
         std::future::pending::<()>().await;
@@ -125,8 +125,8 @@ fn own(node: &Node) -> Option<Vec<u8>> {
     node.calls.endpoint(Alpn::Control).identity().certificate().map(<[u8]>::to_vec)
 }
 
-/// Keeps how the cluster's CAs follow each other: in the identity files, for the next start, and in what this node shows. A key
-/// that was kept for the next CA becomes the CA's key once that alone counts.
+/// Stores the succession of the cluster's CAs: in the identity files for the next start, and in what this node
+/// presents. The next CA's key becomes the CA's key once only that CA is valid.
 fn follow(node: &Node, identity_files: &IdentityFiles, line: &CaLine) -> Result<(), Refusal> {
     let Some(enrolment) = identity_files.enrolment(&node.name)? else { return Ok(()) };
     if line.changed <= enrolment.line.changed {
@@ -145,8 +145,8 @@ fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
         .try_for_each(|alpn| node.calls.endpoint(alpn).set_identity(identity.clone()))
 }
 
-/// Has it committed that this node has a certificate of the new CA, and its key where it may issue. Whether there is
-/// nothing left to do for a rotation.
+/// Commits that this node has a certificate of the new CA, and its key if the node may issue. Returns whether this
+/// node's part in the rotation is done.
 async fn say_so(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // One that has just joined has not yet applied what it was sent.
@@ -170,18 +170,18 @@ async fn say_so(node: &Node, identity_files: &IdentityFiles) -> bool {
     }
 }
 
-/// Until when the certificate that this node shows is good.
+/// When this node's certificate expires.
 pub fn ends_at(node: &Node) -> Option<UnixMillis> {
     own(node).and_then(|certificate| node.cas().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
 }
 
-/// Whether the certificate that this node shows has ended, or is of a CA that counts no longer.
+/// Whether this node's certificate has expired, or its CA is retired.
 pub fn has_lapsed(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
     ends_at(node).is_none_or(|end| renewal::is_over(now, end))
 }
 
-/// Tells this node, which begins, what time it cannot be before.
+/// Gives this starting node a lower bound for the time.
 pub fn know_the_time(node: &Node) {
     if let Some(end) = ends_at(node) {
         node.trust.not_before(renewal::floor(node.consensus.last_time(), end));
@@ -207,8 +207,8 @@ async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis
     adopt(node, identity_files, &line, certificate)
 }
 
-/// Keeps `certificate` and shows it from now on; returns until when it is good. Refused where it is not for this
-/// member, or not of the newest CA of `line`.
+/// Stores `certificate`, presents it from now on, and returns its expiry. Refuses one that is not for this member, or
+/// not from the newest CA of `line`.
 fn adopt(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -230,7 +230,7 @@ fn adopt(
     Ok(until)
 }
 
-/// Goes on with what `welcome` brings to a member whose own certificate counts no longer.
+/// Adopts `welcome` for a member whose own certificate is no longer valid.
 pub fn come_back(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
     let Welcome { certificate, line, ca_keys, .. } = welcome;
     identity_files.take_keys(&ca_keys)?;

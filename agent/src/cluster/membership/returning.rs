@@ -26,7 +26,7 @@ use crate::node::answers::mismatched;
 use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
 
-/// Answers a node that has proven to have `key`.
+/// Answers a node that has proven that it holds `key`.
 pub async fn answer(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -72,7 +72,7 @@ fn readmit(
     Ok(Welcome { member: member.id, certificate, found: enrolment.found, members, line, ca_keys: Vec::new() })
 }
 
-/// Takes in the member list of a paired cluster, of which a node has this key, and answers with this cluster's.
+/// Records the member list of the paired cluster that lists `key`, and answers with this cluster's list.
 async fn follow_peer(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinAnswer, Refusal> {
     let cap = &peer.list.cap;
     let paired = node.trust.view().peers.iter().any(|known| known.cap == *cap && known.list.by_key(key).is_some());
@@ -124,7 +124,7 @@ pub async fn ask(node: &Node) -> Result<Welcome, Refusal> {
     Err(last)
 }
 
-/// Goes on with what `welcome` brings; refused where that is another member's.
+/// Adopts `welcome`; refuses one that is for another member.
 pub fn take_in(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
     let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum)?;
     if welcome.member != enrolment.member || welcome.found != enrolment.found {

@@ -1,9 +1,9 @@
-//! Asking the others, after a start, how far this node's log had come; it takes no part in consensus before that is
+//! After a start, asks the others how far this node's log had come. The node takes no part in consensus until that is
 //! known.
 //!
-//! Nothing is added to the log meanwhile: no vote is given, nothing is acknowledged, nobody stands, and a node that led
-//! does not go on leading. So however often a node that was rolled back is started, it has no more than its disk had
-//! kept, and the others remember more. Nodes that start together answer one another out of what they have applied.
+//! The log does not grow meanwhile: the node does not vote, acknowledge, stand or keep leading. So a rolled-back node
+//! never has more than its disk kept, however often it starts, and the others remember more. Nodes that start together
+//! answer one another from their applied state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::node::question;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
-/// How often those are asked again, in one lease, that have not answered.
+/// How many times per lease the members that have not answered are asked again.
 const ROUNDS_PER_LEASE: u32 = 8;
 
 /// Keeps this node out for good, and says so once.
@@ -45,7 +45,7 @@ pub async fn ask_after_start(node: Node, listed: MemberList) {
     loop {
         let mut asking = asking(&node, &listed);
         if asking.members.is_empty() {
-            // It broke off while it was founded: there is nobody who could remember anything.
+            // The founding was interrupted, so no other node can remember anything.
             node.gate.open();
             return;
         }
@@ -76,7 +76,7 @@ fn asking(node: &Node, listed: &MemberList) -> Asking {
     let mut voters = status.voters;
     voters.remove(&node.me);
     if voters.is_empty() && !votes {
-        // It has nothing of the log yet: whoever votes is among these.
+        // It has no log yet; the voters are among these members.
         voters.clone_from(&members);
     }
     Asking { kept: node.consensus.kept(), votes, voters, members, ..Asking::default() }
@@ -132,8 +132,8 @@ pub fn takes_no_part() -> Refusal {
     Refusal::new(Class::Failed, "takes_no_part", "this node takes no part in consensus")
 }
 
-/// Whether a call of consensus is to be answered. A node that nobody followed when it was started, and that nobody
-/// follows now, is called by others only where its log is of a time before there were any: it stops then.
+/// Whether a consensus call is to be answered. If a node has had no followers since its start and is called anyway, its
+/// log predates the other members, and it stops.
 pub async fn may_serve(node: &Node) -> bool {
     if !node.gate.is_open() {
         return false;

@@ -26,10 +26,10 @@ use crate::node::question::Question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
-/// How often the owner looks whether a rotation can end.
+/// How often the owner checks whether a rotation can end.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long another node may take to keep a key: a synced write.
+/// How long another node may take to store a key: a synced write.
 const KEEP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Begins a rotation, at the owner, or says which nodes would not get the new CA's key.
@@ -70,7 +70,7 @@ pub async fn begin(
     Ok((missed, position))
 }
 
-/// That no rotation is under way which could be ended.
+/// The refusal if there is no rotation to end.
 pub fn nothing_to_finish() -> Refusal {
     Refusal::new(Class::Refused, "no_rotation", "no rotation of the CA is under way")
         .field("finish")
@@ -89,7 +89,7 @@ async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Q
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Keeps the key of the CA that is about to follow, where `from` owns the CAP under a term that is not over.
+/// Stores the key of the next CA, if `from` owns the CAP under a current term.
 pub fn retain_key(
     node: &Node,
     identity_files: &IdentityFiles,
@@ -133,7 +133,7 @@ pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -
     }
 }
 
-/// Gets the key of the newest CA from another issuer, and keeps it; the CA, where one of them has it.
+/// Fetches the newest CA's key from another issuer and stores it. Returns the CA, if any issuer has the key.
 pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
     let (state, line) = (node.state(), node.cas());
     let question = question::ca_key(ca_fingerprint(line.newest()));
@@ -170,7 +170,7 @@ pub async fn end_when_followed(node: Node) {
     }
 }
 
-/// Retires the old CA; `give_up` also where not all have followed.
+/// Retires the old CA; with `give_up`, even if not all have followed.
 pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Position, Refusal> {
     let (members, _) = state.waits_for().ok_or_else(nothing_to_finish)?;
     decided::check_voters(&node.consensus.status().voters, &members)?;

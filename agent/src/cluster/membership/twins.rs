@@ -1,4 +1,4 @@
-//! Listening for keys that are in two hands, on every connection that came in ([`twins`](crate::decide::twins)).
+//! Watches incoming connections for keys that two hosts use ([`twins`](crate::decide::twins)).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub async fn watch_over(node: Node, standing: watch::Sender<Vec<Twin>>) {
     let mut before: BTreeMap<usize, u64> = BTreeMap::new();
     loop {
         rhythm.tick().await;
-        // Not where data comes in: that is an endpoint of its own at the other end, too, with a port of its own.
+        // Data connections are left out: the other end has a separate endpoint and port for them.
         let links = node.calls.endpoint(Alpn::Control).links();
         let mut counted = BTreeMap::new();
         let mut heard = Vec::new();

@@ -24,10 +24,10 @@ impl CapAddressKeeper {
             let tenure: Option<Tenure> = *tenures.borrow_and_update();
             match tenure {
                 Some(Tenure { term, ends_at, vacant, .. }) => {
-                    // Seen for the first time, its election is over.
+                    // A term that is seen for the first time has finished its election.
                     let from = match begun {
                         Some((known, from)) if known == term => from,
-                        // The one before has given it back.
+                        // The previous owner has released the address.
                         _ if vacant => clock.now(),
                         _ => cap_address::taken_from(clock.now(), lease),
                     };
@@ -44,8 +44,8 @@ impl CapAddressKeeper {
     }
 }
 
-/// Holds the address while `node` acts as the owner, and keeps the node from being that while it could not, until the
-/// task is dropped.
+/// Holds the address while `node` acts as the owner, and keeps the node from owning the CAP while it cannot have the
+/// address. Runs until the task is dropped.
 pub async fn hold_address(node: Node) {
     if let Some(keeper) = node.cap_address.clone() {
         node.owner.gives_back(Arc::<CapAddressKeeper>::clone(&keeper));

@@ -1,9 +1,9 @@
-//! Giving the CAP to another node: in good order, so that nobody has to find out that the owner is gone.
+//! An orderly change of the CAP's owner, so that no node has to detect that the owner is gone.
 //!
-//! The owner stops acting and gives back what it holds; waits until whatever it did before is surely out; commits that
-//! it gives the CAP up, so that nothing of its term is carried out any more; then gives the consensus lead to the next
-//! node (`store/src/consensus/yielding.rs`), which claims the CAP. At no instant two may act: the old owner has stopped
-//! before anything else happens, and acts again only after a claim of its own.
+//! The owner stops acting, releases what it holds, and waits until its earlier actions are surely out. It commits that
+//! it yields the CAP, so that no command of its term is executed any more. Then it gives the consensus lead to the next
+//! node (`store/src/consensus/yielding.rs`), which claims the CAP. Two owners never act together: the old one stops
+//! first, and acts again only after a new claim.
 //!
 //! Nobody acts for about 0.1 s, instead of the 2.5 to 3 s that an election takes. If the successor does not claim the
 //! CAP, the old owner does not stand for a lease, so that another node can be elected; the command reports who owns
@@ -33,7 +33,7 @@ const ACTS_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause between two questions whether the next owner acts.
 const ACTS_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A hand-over that has come about.
+/// A completed owner change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerChanged {
     /// Who owns the CAP now.
@@ -44,8 +44,8 @@ pub struct OwnerChanged {
     pub gap: Duration,
 }
 
-/// Hands the CAP, which this node owns, to `to`, or to whichever node is best; refused, with nothing changed, where an
-/// operator should not give it to that node.
+/// Gives the CAP, which this node owns, to `to` or else to the best node. Refuses without a change if an operator
+/// should not give it to that node.
 pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
     let own = node.owner.acting().ok_or_else(no_quorum)?;
     if to == Some(node.me) {
@@ -64,7 +64,7 @@ pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Re
     give(node, heir, &heirs).await
 }
 
-/// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, where that one cannot own
+/// Hands the CAP, which this node owns, to `heir` of `heirs`; refused, with nothing changed, if that node cannot own
 /// it.
 pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChanged, Refusal> {
     succession::check_able(heir)?;
@@ -92,7 +92,7 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChang
     Ok(OwnerChanged { owner, term, gap })
 }
 
-/// When `owner` is known to act under `term`, or as late as it is waited for.
+/// The time at which `owner` is known to act under `term`, or else the end of the wait.
 async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
     let deadline = Instant::now() + ACTS_DEADLINE;
     let target = control_target(&node.state(), owner).filter(|_| owner != node.me);

@@ -15,10 +15,10 @@ use crate::node::peers;
 use crate::node::sight;
 use landfall_api::events::Happening;
 
-/// How often the owner looks.
+/// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a replica whose move did not come about is left alone, and the CAP: what failed a moment ago fails again.
+/// The pause after a failed move of a replica or the CAP: an immediate retry would fail again.
 const REST: Duration = Duration::from_secs(10);
 
 /// What separates this choice from every other one of an owner.
@@ -53,7 +53,7 @@ pub async fn empty_drained(node: Node) {
 /// Begins the next move from `member`, unless one is under way.
 async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap<VmId, Time>) {
     let ties: Vec<(&Replica, Tie)> = ties(node, state, member);
-    // Copies are replaced beside; one replica that it receives goes at a time.
+    // Copies are replaced in parallel; the replicas that it receives move one at a time.
     let moving = ties.iter().any(|(replica, tie)| *tie == Tie::UnderWay && replica.receiver() == member);
     if moving {
         return;

@@ -12,7 +12,7 @@ use crate::decide::farewell::{self, PeerNotice, REPLICA_LEFT};
 use crate::node::Node;
 use landfall_api::events::Happening;
 
-/// How often the owner looks, and tries again.
+/// How often the owner checks, and tries again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the other cluster may take: a failover of its owner fits.
@@ -37,8 +37,7 @@ pub async fn notify_peers(node: Node) {
     }
 }
 
-/// Tells one cluster of one VM, as long as that is to be told: where the VM is enabled there again, nothing is told any
-/// more.
+/// Notifies one cluster about one VM while that is due. If the VM is enabled there again, no notice is sent any more.
 async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
     let (Some(farewell), Some(peer)) = (state.farewells.get(&(vm, cap.clone())), state.peers.get(cap)) else {
@@ -72,8 +71,8 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     notice
 }
 
-/// Commits what `answer` to the wish to end the replica means, of the end that was committed `at`: what need not be
-/// told again. Where that fails it is told again, which is no harm.
+/// Commits the `answer` to a request to end the replica, for the end committed `at`, so that the notice is not
+/// repeated. If the commit fails, the notice is repeated, which is harmless.
 pub async fn record_answer(
     node: &Node,
     vm: VmId,

@@ -1,4 +1,4 @@
-//! Counting how often each other member is lost, and leaving alone for a while those that come and go.
+//! Counts how often each other member is lost, and quarantines those that flap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,11 +11,10 @@ use crate::node::Node;
 use crate::node::sight;
 use landfall_api::events::Happening;
 
-/// How often this agent looks: gossip sees no more.
+/// How often this agent checks; gossip is no finer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Looks for as long as the agent runs. Each beginning and end is an event, of which there are a few an hour at
-/// most.
+/// Checks while the agent runs. Each start and end of a quarantine is an event; there are a few an hour at most.
 pub async fn watch_over(node: Node) {
     let mut rhythm = node.rhythm(CHECK_INTERVAL);
     let mut flapping = Flapping::default();

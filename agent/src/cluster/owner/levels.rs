@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
-/// How often the owner looks.
+/// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises it whenever that can be done, until the task is dropped. A member counts with the level of the connection

@@ -1,7 +1,7 @@
-//! Looking after silent nodes, as the owner: asking, convicting, and giving their replicas a new home.
+//! The owner's handling of silent nodes: it probes them, declares them down, and rehomes their replicas.
 //!
-//! The loop never waits for an answer: one that is late takes this machine for the one that stood still, and accuses
-//! nobody.
+//! The loop never waits for an answer. If it runs late, it assumes that this machine stalled, and declares no node
+//! down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::node::sight;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
-/// How often the owner looks.
+/// How often the owner checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a direct probe may take, and a probe on the owner's behalf.
@@ -92,8 +92,8 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
             unable: storage.unable.clone(),
             quarantined: node.quarantines.held().into_keys().collect(),
         };
-        // One that is failed over stays: its node, however silent, may run it. One whose disks are still to be taken in
-        // stays where these are.
+        // A failed-over replica stays, because its node may run it, however silent. A replica whose old disks are not
+        // imported yet stays with those disks.
         let stays = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned();
         for replica in state.replicas.values().filter(|replica| !stays(&replica.vm.id)) {
             let now = node.outside.clock.now();
@@ -104,7 +104,7 @@ pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
     }
 }
 
-/// Returns in the moment in which a node's time is over, rather than at the next look.
+/// Returns as soon as a node's time is up, rather than at the next check.
 async fn verdict_due(node: &Node, watch: &Watch) {
     match watch.next_verdict(node.state().resolved_settings().node_down_after) {
         Some(at) => tokio::time::sleep(at.since(node.outside.clock.now())).await,
@@ -188,7 +188,7 @@ fn with_copies(state: &State) -> impl Iterator<Item = MemberId> {
     state.replicas.values().flat_map(|replica| replica.in_sync.iter().copied().chain([replica.receiver()]))
 }
 
-/// What `member` says that it cannot stage. One that does not answer is gossip's business, not this one's.
+/// What `member` reports that it cannot stage. A silent member is left to gossip.
 async fn staging_faults(node: &Node, member: MemberId) -> StagingFaults {
     question::probe().answer_of(node, member, PROBE_DEADLINE).await.unwrap_or_default()
 }

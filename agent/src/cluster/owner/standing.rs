@@ -1,13 +1,13 @@
-//! Standing for election: when, and asked of the others before.
+//! Decides when to stand for election, after asking the other voters.
 //!
-//! openraft 0.9 has a node stand whenever it has heard no leader for long enough, and whoever stands takes a new term,
-//! which ends the lead of the present leader wherever it is heard of. So a voter that was cut off would come back with
-//! a term of its own and leave the cluster without an owner for a moment. Here a node stands only while a majority of
-//! the voters, itself included, hears no leader and hears this node. That is for calm, not for safety: of two nodes
-//! that stand at once the votes choose one, as ever.
+//! In openraft 0.9 a node stands whenever no leader has reached it for long enough. It then takes a new term, which
+//! deposes the present leader. So a voter that was cut off would return with a higher term and briefly leave the
+//! cluster without an owner. Here a node stands only while a majority of the voters, itself included, hears no leader
+//! and hears this node. This serves stability, not safety: if two nodes stand at the same time, the votes still choose
+//! one.
 //!
-//! openraft's own timers are off: it looks at them every one and a half heartbeats, and draws once in its life how long
-//! it waits, so that two nodes which begin to wait together would stand in step for ever, each for itself.
+//! openraft's own timers are off. It checks them every one and a half heartbeats and draws its timeout only once, so
+//! two nodes that begin to wait together would split the vote forever.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,15 +69,15 @@ pub async fn stand_when_due(node: Node) {
             None => ask(&node, &mut hearing, lease).await,
         };
         let remaining = wait.map(|wait| wait.stands_at.since(clock.now())).unwrap_or_default();
-        // Who votes alone need not wait for others to be first.
+        // A sole voter need not let others go first.
         let now_or_never = remaining.is_zero() || status.voters.len() == 1;
         let stands = due && now_or_never && node.gate.is_open() && !node.owner.standing.is_barred();
         if stands {
             node.consensus.stand().await.unwrap_or_else(|error| tracing::warn!(%error, "this node cannot stand"));
         }
         let round = lease / ROUNDS_PER_LEASE;
-        // Who follows a leader has nothing to ask before that one's lease is over, or given up. Who leads may lose the
-        // lead at any time, and a witness watches its log.
+        // A follower has nothing to ask until its leader's lease ends or is given up. A leader may lose the lead at any
+        // time, and a witness watches its log.
         let follows = hears && status.leader.is_some() && !status.is_leader && !node.config.witness;
         let pause = match remaining {
             _ if follows => quiet_from.since(clock.now()).max(round),

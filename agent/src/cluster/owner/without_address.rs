@@ -1,8 +1,8 @@
 //! A node that cannot have the CAP's address does not own the CAP while another can.
 //!
-//! An owner that loses the address asks the others themselves whether they could have it: gossip is no reason to move
-//! anything (R7). Where one could, it hands the CAP over; where none could, it goes on without the address, since a
-//! cluster without an owner can do nothing at all.
+//! An owner that loses the address asks the others directly whether they could have it, because gossip moves nothing
+//! (R7). If one could, the owner gives it the CAP. If none could, the owner continues without the address, since a
+//! cluster without an owner can do nothing.
 
 use std::time::Duration;
 
