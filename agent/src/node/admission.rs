@@ -1,4 +1,4 @@
-//! What a caller is, looked up when it asks; and refusing it, which is told.
+//! Identifies a caller at each request, and reports refusals.
 
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::Link;
@@ -11,14 +11,14 @@ use landfall_store::State;
 
 use crate::node::Node;
 
-/// Everything that `caller` is by the committed state, where it asks about `vm`.
+/// The roles of `caller` for a request about `vm`, by the committed state.
 pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
     let own = |witness: bool| vec![if witness { Party::Witness } else { Party::Member }];
     let cap = match caller {
         Caller::Member { member } => return own(member.witness),
         Caller::Stranger { .. } => return vec![Party::Stranger],
         Caller::PeerNode { cap, .. } => cap,
-        // Its connection is older than the list that has it, and is looked at anew in a moment.
+        // Its connection is older than the list that has it, and is rechecked shortly.
         Caller::Unlisted { cap, key, .. } => {
             if let Some(member) = state.members.values().find(|member| member.key == *key) {
                 return own(member.witness);
@@ -51,7 +51,7 @@ pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Resu
     Err(refusal)
 }
 
-/// What `caller` is told that may not do `verb`.
+/// The refusal for a `caller` that may not do `verb`.
 pub fn not_allowed(caller: &Caller, verb: Verb) -> Refusal {
     Refusal::new(Class::Refused, "not_allowed", format!("{} may not {} here", who(caller), verb.what()))
 }
@@ -66,8 +66,8 @@ pub fn who(caller: &Caller) -> String {
     }
 }
 
-/// Tells of a frame that the other end should not have sent, or never sent, and closes the connection where it breaks
-/// the protocol.
+/// Reports a frame that the other end should not have sent, or never sent, and closes the connection if that breaks the
+/// protocol.
 pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
     if error.breaks_protocol() || matches!(error, FrameError::Late(_)) {
         node.events.turn_away("request_refused", &other_end(link), &Refusal::from(error));

@@ -7,7 +7,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
-/// The replica of `vm`, where `primary` may ask for it.
+/// The replica of `vm`, if `primary` may ask for it.
 pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let none = || {
         Refusal::new(
@@ -22,14 +22,14 @@ pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a 
     if replica.primary == *primary {
         return Ok(replica);
     }
-    // Who asks for a VM that has moved between servers of one trust group learns whose replica it is.
+    // If the VM has moved between servers of one trust group, the caller learns whose replica it is.
     match state.permit(primary) {
         Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
         _ => Err(none()),
     }
 }
 
-/// The replica of `vm`, where `primary` is the one whose data it takes. Others of its trust group may only ask where it is.
+/// The replica of `vm`, if it takes its data from `primary`. Others of the trust group may only ask where it is.
 pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_of(state, primary, vm)?;
     if replica.primary == *primary {
@@ -42,8 +42,8 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
     )))
 }
 
-/// The identity of the cluster that is paired as `primary`, where a key is one of its members': its CA. Another cluster
-/// of the same name has another one.
+/// The CA of the cluster that is paired as `primary`, if `key` belongs to one of its members. Another cluster of the
+/// same name has another CA.
 pub fn cluster_of(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {
     let peer = state.peers.get(primary).filter(|peer| peer.list.by_key(key).is_some())?;
     Some(ca_fingerprint(&peer.ca))

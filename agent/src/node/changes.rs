@@ -1,4 +1,4 @@
-//! Waiting for a reason to look again: what is committed, or what the VM service lists, has changed, or it is time.
+//! Waits for a reason to check again: a change of the committed state or the VM service's list, or a timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::node::vm_side::Reported;
 pub enum Changed {
     /// Only what is committed, since this state.
     Committed(Arc<State>),
-    /// Anything: the VM service lists something else, or it is time.
+    /// Anything: the VM service lists something else, or the timeout has passed.
     Anything,
 }
 
-/// The reasons to look again, for one that follows them.
+/// The source of these changes, for one task.
 pub struct Changes {
     look: Interval,
     seen: Arc<State>,
@@ -28,13 +28,13 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// The changes at `node`; after `every` without one it is time as well.
+    /// The changes at `node`, with a timeout of `every`.
     pub fn at(node: &Node, every: Duration) -> Self {
         let (look, reported) = (node.rhythm(every), node.vms.watch());
         Self { look, seen: Arc::default(), state: node.consensus.watch_state(), reported }
     }
 
-    /// Waits for the next one; `None` where nothing can change any more, since the node is being stopped.
+    /// Waits for the next one; `None` if nothing can change any more, since the node is being stopped.
     pub async fn next(&mut self) -> Option<Changed> {
         tokio::select! {
             _ = self.look.tick() => Some(Changed::Anything),

@@ -1,7 +1,7 @@
 //! Whether this node's knowledge of its assignments is fresh: it asks the owner, who asks a quorum.
 //!
-//! A holder that has not confirmed its state for two leases may have lost its role without hearing of it. It goes on
-//! taking data, but says so in each answer, and nothing that it says then is counted as an acknowledgement.
+//! A holder that has not confirmed its state for two leases may have lost its role unnoticed. It keeps accepting data
+//! but flags each answer, and a flagged answer does not count as an acknowledgement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl Confirmed {
         at.is_some_and(|at| self.clock.now().since(at) < self.lease * 2)
     }
 
-    /// Whether the state is confirmed, asking for it where it was not asked lately: a replica may have come here since.
+    /// Whether the state is confirmed. Asks if it has not asked lately: a replica may have come here since.
     pub async fn ensure(&self, node: &Node) -> bool {
         if !self.is_fresh() {
             self.renew(node).await;

@@ -1,7 +1,7 @@
-//! Keeps this node's VM service and the committed state in step on what the images of replicated VMs are.
+//! Keeps this node's VM service and the committed state in step on the image formats of replicated VMs.
 //!
-//! What an image begins with, a guest can write. So a report counts only once the service knows what is committed of the
-//! VM: it may have come here a moment ago.
+//! A guest can write an image's header. So a report counts only once the service knows the VM's committed formats: the
+//! VM may have just arrived.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,8 +46,8 @@ impl Drop for Busy {
     }
 }
 
-/// Marks the VMs of a report whose images were taken for something else, and begins to make good what is missing at the
-/// service or in the committed state.
+/// Marks the VMs of a report whose images were taken for another format, and begins to supply what the service or the
+/// committed state lacks.
 pub fn follow(node: &Node, status: &mut VmServiceStatus) {
     let retained = node.vms.retained.clone();
     let news = judge(node, &mut retained.0.lock(), status);

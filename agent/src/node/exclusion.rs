@@ -1,4 +1,4 @@
-//! That the others do not take this node for a member any more, as it learns from being refused.
+//! Detects from refusals that the others no longer consider this node a member.
 
 use landfall_proto::calls::CallError;
 use landfall_proto::close::Close;
@@ -12,7 +12,7 @@ use landfall_api::events::{Events, Happening};
 const REMEDY: &str = "to join again, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` \
     with a token of a member; data that only this node has stays on its disks";
 
-/// Why this node takes no part in its cluster, where that is so.
+/// Why this node takes no part in its cluster, if it does not.
 #[derive(Clone, Debug, Default)]
 pub struct Exclusion(watch::Sender<Option<String>>);
 

@@ -18,8 +18,8 @@ enum Part {
 pub struct Gate(watch::Sender<Part>);
 
 impl Gate {
-    /// Shut where this node has a life of its own to remember: not where it is `new` in its cluster, nor where nobody
-    /// followed it, who then could only remember what it had told.
+    /// The gate starts shut if the node has a past to verify. It starts open if the node is `new` in its cluster, or
+    /// had no followers that could remember its log.
     pub fn new(new: bool, consensus: &Consensus) -> Self {
         Self(watch::Sender::new(if new || consensus.began_alone() { Part::Takes } else { Part::Asks }))
     }
@@ -35,7 +35,7 @@ impl Gate {
         *self.0.borrow() == Part::Asks
     }
 
-    /// What this node has lost, where it has.
+    /// What this node has lost, if anything.
     pub fn loss(&self) -> Option<Loss> {
         match *self.0.borrow() {
             Part::Lost(loss) => Some(loss),
@@ -48,7 +48,7 @@ impl Gate {
         self.0.send_replace(Part::Takes);
     }
 
-    /// Keeps it out for good; whether that is news.
+    /// Keeps it out for good; returns whether that is new.
     pub fn shut(&self, loss: Loss) -> bool {
         let part = Part::Lost(loss);
         self.0.send_replace(part) != part

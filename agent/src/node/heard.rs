@@ -49,7 +49,7 @@ fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
     table(node).get(peer).map(|at| node.outside.clock.now().since(*at))
 }
 
-/// How long ago any node of this cluster heard `peer`, which speaks to whichever of them answers first.
+/// How long ago any node of this cluster last received something from `peer`, which talks to the first that answers.
 pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     let (state, question) = (&node.state(), &question::heard(peer.clone()));
     let live = sight::live(node);
@@ -64,8 +64,8 @@ pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     aged.chain(here(node, peer)).min()
 }
 
-/// Whether a peer that has not answered a question of `asked_at` is alive all the same. One that was heard lately may
-/// just have died, so it has to be heard again.
+/// Whether a peer is alive although it has not answered the question of `asked_at`. A recent message is no proof, since
+/// the peer may just have died: it must send another.
 pub async fn is_heard(node: &Node, peer: &Fqdn, asked_at: Instant) -> bool {
     let is_new = |ago: Duration| ago.saturating_add(silence::IN_FLIGHT) < asked_at.elapsed();
     match anywhere(node, peer).await {

@@ -1,4 +1,4 @@
-//! The handles that everything a member does is done with. It holds no decision and no state of its own.
+//! The handles that all of a member's work shares. This module holds no decision and no state of its own.
 
 pub mod admission;
 pub mod answers;
@@ -83,11 +83,11 @@ pub struct Node {
     pub proposer: Proposer,
     /// Connections to other agents.
     pub calls: Calls,
-    /// Whom certificates are believed.
+    /// Which certificates are trusted.
     pub trust: Trust,
     /// What gossip sees.
     pub view: watch::Receiver<Arc<View>>,
-    /// The members that the owner, where it is this node, holds for dead.
+    /// The members that this node considers dead, if it is the owner.
     pub down: watch::Receiver<DownSince>,
     /// Its VM service.
     pub vms: VmSide,
@@ -95,25 +95,25 @@ pub struct Node {
     pub twins: watch::Receiver<Vec<Twin>>,
     /// The replicas that this node's VM service has registered, and at which assignment.
     pub registered: watch::Sender<Arc<BTreeMap<VmId, Epoch>>>,
-    /// Its part in holding the CAP's own address; `None` where the CAP has none, and on a witness.
+    /// Its part in holding the CAP's own address; `None` if the CAP has none, and on a witness.
     pub cap_address: Option<Arc<CapAddressKeeper>>,
     /// What happened lately, for people.
     pub events: Events,
-    /// The CAs of the cluster as this node was told when it was enrolled, or last kept them: see [`Node::cas`].
+    /// The cluster's CAs as of this node's enrolment, or as it last stored them: see [`Node::cas`].
     pub known: Arc<ArcSwap<CaLine>>,
     /// Whether the others refuse it.
     pub exclusion: Exclusion,
     /// Whether it takes part in consensus.
     pub gate: Gate,
-    /// The members that come and go, in its own sight.
+    /// The members that flap, as this node sees them.
     pub quarantines: Quarantines,
     /// When each peer last sent something.
     pub heard: heard::Heard,
     /// The step and fault of each failover that this node has a part in.
     pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
-    /// Where what it does beside its caller is begun: it ends when this node is no member any more, or begins anew.
+    /// Its background tasks. They end when this node leaves the cluster or begins anew.
     pub tasks: Tasks,
-    /// Since when it runs, which is where its rhythms begin.
+    /// When it started; its periodic ticks count from then.
     pub since: Instant,
 }
 
@@ -123,14 +123,14 @@ impl Node {
         self.consensus.state()
     }
 
-    /// The CAs of the cluster: as committed, where this node has not been told of newer ones when it joined again.
+    /// The cluster's CAs as committed, unless this node received newer ones when it joined again.
     pub fn cas(&self) -> CaLine {
         let (known, state) = (self.known.load_full(), self.state());
         let line = &state.ca.line;
         if line.changed > known.changed { line.clone() } else { CaLine::clone(&known) }
     }
 
-    /// The control endpoint of the owner as consensus has it, where that is another node.
+    /// The control endpoint of the owner as consensus has it, if that is another node.
     pub fn owner_target(&self) -> Result<Target, Refusal> {
         let leader = self.consensus.status().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum)?;
         control_target(&self.state(), leader).ok_or_else(no_quorum)
@@ -141,13 +141,13 @@ impl Node {
         proposing::check_term(self.state().claim.map(|claim| claim.term), term)
     }
 
-    /// Keeps in mind how the CAs of the cluster follow each other.
+    /// Records the succession of the cluster's CAs.
     pub fn know(&self, line: CaLine) {
         self.known.store(Arc::new(line));
     }
 
-    /// Ticks at once, and then at the multiples of `every` of this node's life: whatever looks around in the same
-    /// rhythm does so in the same moment, so that an idle node is woken once for all of it.
+    /// Ticks immediately, and then at multiples of `every` since this node's start. Tasks with the same interval thus
+    /// tick together, and an idle node wakes once for all of them.
     pub fn rhythm(&self, every: Duration) -> Interval {
         let lived = self.since.elapsed();
         let passed = lived.as_nanos().checked_rem(every.as_nanos()).unwrap_or_default();
@@ -157,7 +157,7 @@ impl Node {
         ticks
     }
 
-    /// Returns once this agent acts as the owner of the CAP; who has nothing to do but as the owner waits here.
+    /// Returns once this agent acts as the owner of the CAP. Tasks that only the owner runs wait here.
     pub async fn owning(&self) {
         let mut tenure = self.owner.watch();
         while self.owner.acting().is_none() {

@@ -1,8 +1,8 @@
-//! What is said while nobody owns the CAP, or the owner cannot be reached.
+//! The refusal while the CAP has no owner, or the owner cannot be reached.
 
 use landfall_proto::{Class, Code, Refusal};
 
-/// Says so, with what to look at.
+/// The refusal, with what to check.
 pub fn no_quorum() -> Refusal {
     Refusal::new(
         Class::Unreachable,

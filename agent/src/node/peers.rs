@@ -28,13 +28,13 @@ use landfall_api::events::Happening;
 /// How often member lists are exchanged with a peer although nothing changed: hourly.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How often a change, or a peer that did not answer, is looked for.
+/// How often this node checks for a change, or for a peer that did not answer.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long one peer node may take to answer.
 const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Takes in what a peer says of itself and answers with the same of this cluster.
+/// Records a peer's report on itself, and answers with this cluster's.
 pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
     let taken = match *cap == news.list.cap {
         true => take_in(node, news).await,
@@ -53,7 +53,7 @@ fn own_news(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
     Ok(News { list, line: state.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
 }
 
-/// Commits what is new in a peer's word on itself.
+/// Commits what is new in a peer's report on itself.
 async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
     let News { list, line, follows } = news;
     let cap = list.cap.clone();
@@ -68,8 +68,8 @@ async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Follows a peer to another CA, where the one that is pinned vouches for it. Its members are heard all the same where
-/// it does not: that they are who they are has been proven by the one that is pinned.
+/// Follows a peer to another CA if the pinned CA vouches for it. Otherwise its members are still accepted, because the
+/// pinned CA has proven their identity.
 async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     let changed = line.changed;
     let has = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
@@ -90,13 +90,12 @@ async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     }
 }
 
-/// Why the nodes of `cap` are served nothing but [`exchange`] just now, where that is so.
+/// Why the nodes of `cap` are served nothing but [`exchange`] just now, if so.
 pub fn outdated(node: &Node, cap: &Fqdn) -> Option<Refusal> {
     node.state().peers.get(cap).and_then(|peer| peer_list::refusal(peer, node.outside.clock.wall()))
 }
 
-/// Commits a peer's list where it is newer than the committed one, or the committed one has not been confirmed for
-/// long.
+/// Commits a peer's list if it is newer than the committed one, or the committed one has not been confirmed for long.
 pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
     let list = list.known_at(state.level);
@@ -182,7 +181,7 @@ impl Silence {
     }
 }
 
-/// Tells one peer this cluster's members and CAs, through the first of its nodes that answers, and takes in its own.
+/// Exchanges members and CAs with one peer, through the first of its nodes that answers.
 async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     let mut own = own_news(&node.state(), &peer.list.cap)?;
     own.list = own.list.known_at(peer.list.level.0);
@@ -216,14 +215,14 @@ pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: 
 /// How long a peer's node is waited for alone before the next one is asked as well.
 const PEER_PATIENCE_EACH: Duration = Duration::from_millis(500);
 
-/// What a peer's nodes answer, whichever answers first; the CAP's own address is asked last. A node that is silent holds
-/// nobody up: the next one is asked as well. A request may so reach two of them, and each commits it as the same one.
+/// The first answer from a peer's nodes; the CAP's own address is asked last. If a node is silent, the next one is
+/// asked as well. A request may thus reach two nodes, and both commit it as the same request.
 pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
     let unreachable = |why: String| Refusal::new(Class::Unreachable, "peer_unreachable", why);
     let own = peer.list.cap_addresses.iter();
     let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);
-    // With whom there is a connection answered lately.
+    // A node with an open connection has answered lately.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let asks = targets.into_iter().chain(own).map(|target| async move {
         let answer = question.ask(&node.calls, &target, PEER_DEADLINE).await;
@@ -233,8 +232,8 @@ pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -
     answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("{} has no member", peer.list.cap))))
 }
 
-/// The first answer of `asks`, which are begun in turn: the next one once all before it have failed, or one has kept silent
-/// for `patience`. The last failure where none answers.
+/// The first answer of `asks`, which are begun in turn: the next one once all before it have failed, or one has kept
+/// silent for `patience`. The last failure if none answers.
 async fn first_of<A, E, F: Future<Output = Result<A, E>>>(
     asks: impl Iterator<Item = F>,
     patience: Duration,

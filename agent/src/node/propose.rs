@@ -1,4 +1,4 @@
-//! Getting a command committed, from whichever agent it is asked of.
+//! Commits a command from any agent.
 //!
 //! The owner commits; every other agent forwards to it. A lost answer is asked for again under the same request id, so
 //! that a command is applied once (R6) however often it was sent.
@@ -118,8 +118,8 @@ impl Proposer {
         }
     }
 
-    /// One attempt: `Err` where it is not known to have been applied and should be tried again. Sets `handed_in` before
-    /// the command goes where it may end in a log.
+    /// One attempt; `Err` if it is not known to have been applied and should be retried. Sets `handed_in` before the
+    /// command can reach a log.
     async fn attempt(
         &self,
         request: RequestId,
@@ -148,7 +148,7 @@ impl Proposer {
         })?
     }
 
-    /// Commits `command` on this agent as the owner of `term`. `Err` where that is not known to have happened.
+    /// Commits `command` on this agent as the owner of `term`. `Err` if that is not known to have happened.
     pub async fn commit_here(
         &self,
         request: Option<RequestId>,
@@ -176,7 +176,7 @@ impl Proposer {
                 Err(refusal) if Code::of(&refusal) == Some(Code::StaleTerm) => Err(refusal),
                 answer => Ok((answer, applied.position)),
             },
-            // Tried again, it would be refused again: that is an answer.
+            // A retry would be refused again, so this is the final answer.
             Err(error @ ProposeError::OldMembers { needs, .. }) => {
                 let state = self.consensus.state();
                 let old = levels::too_old(&programs(&state, &self.view.borrow()), needs);
@@ -196,8 +196,8 @@ impl Proposer {
         &self.grouping
     }
 
-    /// Makes sure that `leaving` can be cut off without its vote, which a removed member cannot give any more. `Err`
-    /// where that failed and may be tried again, `Ok(Err)` where the others are too few.
+    /// Ensures that the cluster can do without the vote of `leaving`, which it loses on removal. `Err` if that failed
+    /// and may be retried, `Ok(Err)` if the others are too few.
     async fn spare_vote(&self, leaving: MemberId) -> Result<Result<(), Refusal>, Refusal> {
         let voters = self.consensus.status().voters;
         if leaving == self.me || !voters.contains(&leaving) {

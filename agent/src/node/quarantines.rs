@@ -1,4 +1,4 @@
-//! The members that come and go, in this agent's own sight.
+//! The members that flap, as this agent sees them.
 
 use std::collections::BTreeMap;
 

@@ -18,13 +18,13 @@ use crate::node::question;
 /// How long a path may take to show how large its packets may be: some ten probes, each a round trip.
 const MTU_DEADLINE: Duration = Duration::from_millis(800);
 
-/// How often that is looked at.
+/// How often that is polled.
 const MTU_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What plain Ethernet carries: more is not looked for.
 const MTU_FULL: u16 = 1452;
 
-/// How long a probe on another's behalf may take.
+/// How long a probe on another node's behalf may take.
 const PROBE_DEADLINE: Duration = Duration::from_millis(800);
 
 /// One port of an agent.

@@ -11,8 +11,7 @@ use crate::decide::placement::{Candidate, NodeState, Room, promised_bytes};
 use crate::gossip::view::Seen;
 use crate::node::Node;
 
-/// What an owner's own choice for `vm` is drawn by: another one once something else is committed. `purpose` separates
-/// the choices from each other.
+/// The seed of an owner's random choice for `vm`; it changes with each commit. `purpose` separates different choices.
 pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(purpose);
     hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
@@ -26,8 +25,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.state();
     let view = node.view.borrow().clone();
     let (nothing, quarantined) = (Seen::default(), node.quarantines.held());
-    // Gossip needs some three seconds to miss a node. Whoever died with the CAP has not answered the next owner even
-    // once.
+    // Gossip needs some three seconds to miss a node. A node that died with the CAP has never answered the next owner.
     let followers = node.consensus.status().followers;
     let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
     state
@@ -69,7 +67,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
         .collect()
 }
 
-/// Which members gossip holds for live, this node always included.
+/// Which members gossip considers live, this node always included.
 pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
     let view = node.view.borrow();
     node.state()

@@ -16,7 +16,7 @@ pub trait Storage: Send + Sync + 'static {
     fn store(&self, folder: &Path, owner: &NodeName) -> Result<Arc<dyn Kv>, Refusal>;
     /// The small files in `folder`.
     fn files(&self, folder: &Path) -> Result<Arc<dyn Files>, Refusal>;
-    /// Moves `names` in `folder`, files and folders, those that are there and in this order, into a folder of their own
-    /// beside them, called `aside`; nothing where there are none. Each is in one place or the other, whatever happens.
+    /// Moves those of `names` that exist in `folder`, files or folders, in this order into a new folder `aside` beside
+    /// them. Does nothing if none exists. After a crash each is in one place or the other.
     fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal>;
 }

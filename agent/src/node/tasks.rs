@@ -1,5 +1,5 @@
-//! The tasks of a membership. They end with it: what one of them holds, such as an endpoint, the node's next life
-//! needs.
+//! The tasks of a membership. They end with it, because the node needs what they hold, such as an endpoint, to begin
+//! anew.
 
 use std::future::Future;
 use std::sync::{Arc, Weak};
@@ -22,7 +22,7 @@ impl Default for TaskSet {
 }
 
 impl TaskSet {
-    /// What begins tasks of this set, and does not keep it.
+    /// A weak handle that starts tasks in this set.
     pub fn tasks(&self) -> Tasks {
         Tasks(Arc::downgrade(&self.0))
     }
@@ -41,10 +41,10 @@ impl TaskSet {
 pub struct Tasks(Weak<Running>);
 
 impl Tasks {
-    /// Runs `task` beside its caller; not at all where the membership has ended.
+    /// Runs `task` in the background, unless the membership has ended.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let Some(running) = self.0.upgrade() else { return };
-        // One type of task for all: each has code of its own in the program.
+        // Boxed, because each distinct task type would add its own code to the program.
         let task: BoxFuture<'static, ()> = Box::pin(task);
         if let Some(running) = running.lock().as_mut() {
             while running.try_join_next().is_some() {}

@@ -39,7 +39,7 @@ pub struct Reported {
     pub applied: Revision,
 }
 
-/// How the service stands.
+/// The state of the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmServiceState {
     /// It reports and can do all it should.
@@ -53,7 +53,7 @@ pub enum VmServiceState {
 }
 
 impl VmServiceState {
-    /// Why nothing can be placed here, where that is so.
+    /// Why nothing can be placed here, if so.
     pub fn fault(&self) -> Option<String> {
         match self {
             Self::Running => None,
@@ -143,7 +143,7 @@ impl VmSide {
         Ok(())
     }
 
-    /// Takes in a report.
+    /// Records a report.
     pub fn report(&self, status: VmServiceStatus) {
         let now = self.clock.now();
         self.reported.send_modify(|reported| {
@@ -164,7 +164,7 @@ impl VmSide {
         });
     }
 
-    /// Takes in that the service has applied the settings at `revision`.
+    /// Records that the service has applied the settings at `revision`.
     pub fn applied(&self, revision: Revision) {
         self.reported.send_modify(|reported| {
             if reported.applied < revision {
@@ -178,7 +178,7 @@ impl VmSide {
         self.reported.subscribe()
     }
 
-    /// How it stands now.
+    /// Its current state.
     pub fn state(&self) -> VmServiceState {
         if self.service.is_none() {
             return VmServiceState::Absent;
@@ -199,7 +199,7 @@ impl VmSide {
         }
     }
 
-    /// The VMs here, or `None` where the service does not report and so nothing is known.
+    /// The VMs here, or `None` if the service does not report and so nothing is known.
     pub fn vms(&self) -> Option<Arc<[VmReport]>> {
         self.fresh().map(|reported| Arc::clone(&reported.vms))
     }
@@ -217,12 +217,12 @@ impl VmSide {
             .collect()
     }
 
-    /// One VM, where it is here; `None` also where nothing is known.
+    /// One VM, if it is here; also `None` if nothing is known.
     pub fn vm(&self, vm: VmId) -> Option<VmReport> {
         self.fresh()?.vms.iter().find(|report| report.vm.id == vm).cloned()
     }
 
-    /// The VM as the choice of senders sees it, if it is here; `None` outside where nothing is known.
+    /// The VM as the choice of senders sees it, if it is here. The outer `None` means that nothing is known.
     pub fn here(&self, vm: VmId) -> Option<Option<Here>> {
         let reported = self.fresh()?;
         let found = reported.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);

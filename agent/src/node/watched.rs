@@ -17,11 +17,11 @@ pub struct Watch(Arc<Mutex<Watched>>);
 pub struct Watched {
     /// The peers that give no sign of life, and since when.
     pub silent: BTreeMap<Fqdn, UnixMillis>,
-    /// The peers of which no node answers, but which are heard.
+    /// The peers that answer no question but still send messages.
     pub one_way: BTreeSet<Fqdn>,
     /// The conditions of the site, while this node owns the CAP.
     pub site: Watcher,
-    /// That there is no owner, which each node reports itself.
+    /// The condition that there is no owner, which each node reports itself.
     pub alone: Watcher,
 }
 

@@ -35,7 +35,7 @@ const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
 const PLACE_TRIES: u32 = 3;
 
 /// How long a Place waits at an agent for an owner: longer than a dead one's succession takes, and shorter than a
-/// client has patience with one agent ([`landfall_proto::limits::ATTEMPT_TIME`]), so that it hears the reason.
+/// client has patience with one agent ([`landfall_proto::limits::ATTEMPT_TIME`]), so that it gets the reason.
 const OWNER_WAIT: Duration = Duration::from_secs(4);
 
 /// How long a leader to whom a Place was forwarded may take to own the CAP: two commits and a round trip.
@@ -86,7 +86,7 @@ async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Re
     location(&state, replica).map(BrokerAnswer::Located)
 }
 
-/// Makes `primary` the one whose data a replica takes; places one where there is none.
+/// Makes `primary` the one whose data a replica takes; places one if there is none.
 async fn take_over(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let state = node.proposer.applied(node.state().applied, Instant::now() + CATCH_UP).await?;
     if state.replicas.get(&place.vm.id).is_none_or(|replica| replica.primary == *primary) {
@@ -111,8 +111,8 @@ async fn take_over(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
 }
 
-/// Has the owner place it, whoever that is. While nobody owns the CAP it is waited for here, where that is noticed at
-/// once: a client could only ask again and again.
+/// Has the owner place the replica. If the CAP has no owner, this agent waits, because it notices a new one
+/// immediately; a client could only poll.
 async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let patience = Instant::now() + OWNER_WAIT;
     let (mut status, mut tenure) = (node.consensus.watch_status(), node.owner.watch());
@@ -141,7 +141,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
     }
 }
 
-/// The answer of `leader` to a Place; `None` where it is not the owner, or another leads by now.
+/// The answer of `leader` to a Place; `None` if it is not the owner, or another leads by now.
 async fn forward(
     node: &Node,
     leader: MemberId,
@@ -186,13 +186,13 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let term = node.owner.acting().ok_or_else(no_quorum)?;
         let state = node.state();
         let storage = state.permit(primary)?.storage;
-        // Here as well as where it is applied: a cluster in which an older version still runs applies it by the older rule.
+        // Checked here as well as on applying: a cluster with an older version applies the entry by the older rule.
         state.refuse_other_primary(place.vm.id, primary)?;
         let existing = state.replicas.get(&place.vm.id);
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));
         let bytes = place.vm.disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
         let candidates = sight::candidates(node, place.vm.id);
-        // The first holder may not have answered, and whoever asks again may not say it again.
+        // The first holder may not have answered, and a repeated request may omit the size.
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let request = PlacementRequest { storage: storage.clone(), bytes, allocated, except, even_quarantined: false };
         let (chosen, passed_over) = placement::choose(&candidates, &request, seed(&state, &place, attempt));

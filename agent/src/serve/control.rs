@@ -106,7 +106,7 @@ impl Parts {
             }
             ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.faults() },
             ControlRequest::ProbeFor(member) => ControlAnswer::Reached(reach::probe(node, member).await),
-            // It would count for those who ask, and cannot vote for them.
+            // The caller would count on this node, which cannot vote for it.
             ControlRequest::Hears if !node.gate.is_open() => ControlAnswer::Refused(rollback::takes_no_part()),
             ControlRequest::Hears => ControlAnswer::Hears(owner::hears(node)),
             ControlRequest::HandOver { to } => change_owner(node, to).await,
@@ -165,8 +165,8 @@ impl Parts {
         }
     }
 
-    /// Commits what `from` proposes, where it is its to say. What was committed before is answered as it was, whatever
-    /// its effect has made of the proposer (R6).
+    /// Commits what `from` proposes, if it may. A request that is already committed gets its original answer, whatever
+    /// it has done to the proposer (R6).
     async fn propose(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
         let node = &self.node;
         readdressing::take_in(node, from, &command);

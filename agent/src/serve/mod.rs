@@ -1,4 +1,4 @@
-//! Accepting connections and streams, and handing each to whoever speaks its protocol.
+//! Accepts connections and streams, and hands each to the handler of its protocol.
 
 pub mod broker;
 pub mod control;
@@ -48,7 +48,7 @@ pub struct Services {
     pub gossip: GossipInbox,
     /// Where replicas land.
     pub receiver: Receiver,
-    /// The CA, where this node may issue.
+    /// The CA, if this node may issue.
     pub identity_files: IdentityFiles,
 }
 
@@ -93,9 +93,9 @@ async fn serve(link: Link, services: Arc<Services>) {
     }
 }
 
-/// Whether the lists know the caller. One whose certificate is good but newer than the list makes this node ask that
-/// cluster at once, so that a node that has just joined works without waiting. A member of this cluster that this node
-/// has not heard of yet may speak consensus, through which it will hear.
+/// Whether the lists know the caller. If its certificate is valid but newer than the list, this node asks that cluster
+/// immediately, so that a new node works without waiting. A member of this cluster that this node does not know yet may
+/// speak consensus, through which this node learns of it.
 async fn is_known(link: &Link, services: &Services) -> bool {
     let node = &services.control.node;
     let caller = link.caller();
@@ -124,7 +124,7 @@ async fn streams(link: Link, services: Arc<Services>) {
             drop(slot);
         });
     }
-    // What was asked is done, though nobody hears the answer.
+    // Begun requests are completed, even if their answers cannot be delivered.
     while requests.join_next().await.is_some() {}
 }
 

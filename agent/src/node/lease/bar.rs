@@ -27,7 +27,7 @@ impl ElectionBars {
         Self { bars: Arc::default() }
     }
 
-    /// Has this node not stand for as long as the answer is kept.
+    /// Keeps this node from standing until the result is dropped.
     pub fn bar(&self) -> Bar {
         self.bars.fetch_add(1, Ordering::SeqCst);
         Bar(Arc::clone(&self.bars))

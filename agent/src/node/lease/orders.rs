@@ -17,8 +17,8 @@ use super::bar::Bar;
 use crate::decide::lease;
 use crate::node::no_quorum::no_quorum;
 
-/// How long an owner tries to begin a hand-over: the rest of its first lease, and the time in which a node that lags or
-/// a change of the voters comes to its end.
+/// How long an owner tries to begin an owner change: enough for the rest of its first lease, and for a lagging node or
+/// a change of voters to finish.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(6);
 
 /// How often it tries.
@@ -36,7 +36,7 @@ pub(crate) struct Order {
 
 impl Order {
     fn end(self, result: Result<Followed, Refusal>) {
-        // Whoever asked may have gone.
+        // The caller may have gone.
         drop(self.answer.send(result));
     }
 }
@@ -66,8 +66,7 @@ impl Orders {
 }
 
 impl Owner {
-    /// Waits for an order, `wait` at most, and makes ready to carry it out; `None` where there is none that can begin
-    /// now.
+    /// Waits at most `wait` for an order and prepares it; `None` if no order can begin now.
     pub(crate) async fn due_order(&self, wait: Duration, may_yield: bool) -> Option<(Order, Yielding<'_>)> {
         let until = self.clock.now().after(wait);
         loop {
@@ -110,7 +109,7 @@ impl Owner {
         if let Err(refusal) = given_back {
             return order.end(Err(refusal.remedy("the CAP stays where it is; see the log of its owner")));
         }
-        // What checked the lease a moment ago may still be on its way.
+        // An action that checked the lease a moment ago may still be in flight.
         sleep(lease::MARGIN).await;
         let command = Command::Yield(self.me);
         let proposal = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
@@ -151,7 +150,7 @@ impl Owner {
     }
 }
 
-/// Ends an order that nobody is left to carry out.
+/// Ends an order that no owner is left to carry out.
 pub(crate) fn lost(orders: &Arc<Orders>) {
     if let Some(order) = orders.take() {
         order.end(Err(no_quorum()));

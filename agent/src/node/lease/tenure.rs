@@ -4,8 +4,8 @@
 //! [`crate::decide::lease`]. Being leader is no authority: everything that acts for the CAP asks [`Owner::acting`],
 //! which reads the clock. A witness that wins an election only lets a data node catch up and then stands back.
 //!
-//! An owner stops acting in one way only, `Owner::step_down`, whatever the reason: what it holds as the owner is given
-//! back there ([`GiveBack`]), before anybody else may own the CAP.
+//! An owner always stops acting through `Owner::step_down`. That releases what it holds as the owner ([`GiveBack`])
+//! before another node may own the CAP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,17 +44,16 @@ pub struct Tenure {
     pub ends_at: Time,
     /// When the CAP was claimed, for people.
     pub since: UnixMillis,
-    /// Whether nobody has anything of the CAP still: the owner before gave it up in good order, after it had owned it
-    /// for longer than a lease, or there was none. Where not, the one before may have died and what it held may not be
-    /// free yet.
+    /// Whether no earlier owner still holds anything of the CAP: there was none, or it yielded in good order after more
+    /// than a lease. Otherwise it may have died, and what it held may not be free yet.
     pub vacant: bool,
 }
 
 /// Something that an owner holds besides its lease: the CAP's address, for one.
 #[async_trait]
 pub trait GiveBack: Send + Sync {
-    /// Gives it back, as the owner of `term` that acts no more. Called whenever this agent stops acting, before anybody
-    /// else is helped to own the CAP. An error says that it may still be held here: the CAP is not handed over then.
+    /// Releases it for the former owner of `term`. Called whenever this agent stops acting, before it helps another
+    /// node to own the CAP. An error means that it may still be held here; the CAP is then not handed over.
     async fn give_back(&self, term: Term) -> Result<(), Refusal>;
 }
 
@@ -74,7 +73,7 @@ pub struct Owner {
 
 /// How a tenure ended.
 enum Ended<'a> {
-    /// By itself: another leads, no majority answers, or the disk hangs.
+    /// Involuntarily: another node leads, no majority answers, or the disk hangs.
     Lost,
     /// To be given to another node.
     HandOver(Order, Yielding<'a>),
@@ -88,7 +87,7 @@ impl Owner {
         Self { me, witness, lease, consensus, clock, standing, tenure, held, orders }
     }
 
-    /// The term under which this agent may act right now; `None` where its lease is over or was never held.
+    /// The term under which this agent may act right now; `None` if its lease is over or was never held.
     pub fn acting(&self) -> Option<Term> {
         let now = self.clock.now();
         self.tenure
@@ -102,7 +101,7 @@ impl Owner {
         self.lease
     }
 
-    /// The tenure as it changes. Who acts still asks [`Owner::acting`].
+    /// The tenure as it changes. Before acting, still ask [`Owner::acting`].
     pub fn watch(&self) -> watch::Receiver<Option<Tenure>> {
         self.tenure.subscribe()
     }
@@ -165,8 +164,8 @@ impl Owner {
         result
     }
 
-    /// Commits the claim; `None` where this agent no longer leads, or that did not come about. `heard` is when a
-    /// majority answered last.
+    /// Commits the claim; `None` if this agent no longer leads, or the commit failed. `heard` is when a majority last
+    /// answered.
     async fn claim(&self, heard: Time) -> Option<Tenure> {
         let vote_term = self.consensus.status().vote_term;
         if let Some(from) = self.consensus.counts_from(vote_term) {
@@ -203,8 +202,8 @@ impl Owner {
         }
     }
 
-    /// Stops to lead where no majority has answered since `heard`, two leases ago: others may hear this node that it
-    /// does not hear, and would go on waiting for it.
+    /// Stops leading if no majority has answered since `heard`, two leases ago. The others may still receive from this
+    /// node, and would keep waiting for it.
     async fn step_aside_where_deaf(&self, heard: &mut Option<Time>) {
         let now = self.clock.now();
         let deaf = heard.is_some_and(|at| now.since(at) >= self.lease * 2);
@@ -223,7 +222,7 @@ impl Owner {
         }
     }
 
-    /// Renews the lease until it cannot be renewed or is to be given up; notes in `heard` when a majority answered.
+    /// Renews the lease until it cannot be renewed or is to be given up; records in `heard` when a majority answered.
     async fn hold(&self, mut tenure: Tenure, heard: &mut Option<Time>) -> Ended<'_> {
         let begun = self.clock.now();
         let (term, mut probed) = (tenure.term, begun);
@@ -232,7 +231,7 @@ impl Owner {
             self.consensus.hold_votes_until(lease::vote_hold(t0, self.lease));
             match timeout(self.lease, self.consensus.linearizable()).await {
                 Ok(Ok(_)) => {}
-                // What a busy moment swallowed is asked for again as long as the lease lasts.
+                // A confirmation that was lost under load is retried while the lease lasts.
                 Ok(Err(ProposeError::NoQuorum)) if self.clock.now() < tenure.ends_at => {
                     sleep(RETRY_PAUSE).await;
                     continue;
@@ -260,7 +259,7 @@ impl Owner {
                 }
             }
             let renewed = t0.after(lease::renewal_interval(self.lease));
-            // Younger than a lease, it may have taken over from a dead owner some of whose hold is not over yet.
+            // In its first lease it may have taken over from a dead owner whose hold has not expired yet.
             let may_yield = self.clock.now().since(begun) >= self.lease;
             if let Some((order, yielding)) = self.due_order(renewed.since(self.clock.now()), may_yield).await {
                 return Ended::HandOver(order, yielding);
@@ -331,7 +330,7 @@ impl Owner {
                 if let Err(error) = yielded.await {
                     tracing::info!(%next, %error, "the lead was not given");
                 }
-                // Its chance, before this node may stand again.
+                // Gives the data node its chance before this node may stand again.
                 drop(timeout(self.lease, status.wait_for(|status| !status.is_leader)).await);
                 sleep(self.lease / 2).await;
                 continue;
