@@ -14,7 +14,7 @@ pub(super) const FACTS_MAX_BYTES: usize = 16 * 1024;
 /// Free room is announced in steps of this size, so that ordinary writing does not cause gossip all day.
 const ROOM_STEP_BYTES: u64 = 16 * 1024 * 1024;
 
-/// One node's own words.
+/// What one node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
     /// Its VM service.
@@ -32,10 +32,10 @@ pub struct Facts {
     /// What it speaks; a version that does not say so speaks the first one.
     #[serde(default)]
     pub level: Level,
-    /// How it stands with the CAP's own address.
+    /// Its state regarding the CAP's own address.
     #[serde(default)]
     pub cap_address: CapAddressFacts,
-    /// The members that it holds for lost, while it owns the CAP: only an owner asks the silent ones.
+    /// The members that it considers lost, while it owns the CAP: only an owner probes silent members.
     #[serde(default)]
     pub lost: Vec<MemberId>,
     /// The keys of others that it sees in use at two addresses.
@@ -90,7 +90,7 @@ impl StorageFacts {
 }
 
 impl Facts {
-    /// Reads another node's words; `None` where they make no sense, which is no error: gossip is a hint.
+    /// Parses another node's facts; `None` if they are invalid, which is no error: gossip is a hint.
     pub fn read(text: &str) -> Option<Self> {
         (text.len() <= FACTS_MAX_BYTES).then(|| serde_json::from_str(text).ok()).flatten()
     }

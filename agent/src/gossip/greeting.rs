@@ -1,8 +1,8 @@
 //! Which nodes are asked for a round in addition to those that chitchat draws.
 //!
-//! chitchat asks three others a round, tries the dead now and then, and forgets them in the end; what third ones tell
-//! does not count here ([`super::sieve`]). So two members that missed each other's first words, or were cut off from
-//! each other for longer than chitchat remembers, would never speak again.
+//! chitchat asks three nodes a round, tries dead ones now and then, and finally forgets them. Third-party reports do
+//! not count here ([`super::sieve`]). So two members that missed each other's first messages, or were cut off for
+//! longer than chitchat remembers, would never speak again.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use landfall_proto::seam::Time;
 
 use super::HEARTBEAT_PAUSE_MAX;
 
-/// Whoever was heard within this time and not within the last round is asked every round: in a larger cluster a live
-/// member must not be left to chance.
+/// A member whose last message is within this time, but not within the last round, is asked every round: in a larger
+/// cluster a live member must not be left to chance.
 const MISSED_WITHIN: Duration = HEARTBEAT_PAUSE_MAX;
 
 /// How often each silent node is asked: often enough that nobody waits for long once the network carries messages
@@ -31,8 +31,8 @@ impl Greeting {
         Self { round, asked: None }
     }
 
-    /// Those of `members` that are due at `now`: each with how long it has been silent, `None` where it was never
-    /// heard.
+    /// The `members` that are due at `now`. Each comes with how long it has been silent, or `None` if it never sent
+    /// anything.
     pub fn due<M>(&mut self, members: impl IntoIterator<Item = (M, Option<Duration>)>, now: Time) -> Vec<M> {
         let everybody = self.asked.is_none_or(|asked| now.since(asked) >= SILENT_EVERY);
         if everybody {

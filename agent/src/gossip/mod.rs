@@ -1,8 +1,8 @@
 //! What the nodes continuously report about themselves: a hint, never a reason.
 //!
-//! Gossip makes the owner look; only a commit moves anything (R7). It runs chitchat over this agent's own QUIC
-//! connections, so that only members take part, each of which is believed about itself alone ([`sieve`]), and offers
-//! one thing: the [`View`], who is live and what each says.
+//! Gossip makes the owner check; only a commit moves anything (R7). chitchat runs over this agent's own QUIC
+//! connections, so only members take part, and each is trusted only about itself ([`sieve`]). The result is the
+//! [`View`]: which members are live, and what each reports.
 
 pub mod facts;
 mod greeting;
@@ -32,7 +32,7 @@ pub use sieve::{LastContact, Unfit};
 pub use transport::{GossipInbox, GossipLinks};
 pub use view::{Seen, View, programs};
 
-/// Rounds without a word after which a member is silent, whether the detector misses it yet or not. One can be lost.
+/// Rounds without a message after which a member is silent, even before the detector misses it. One can be lost.
 const SILENT_ROUNDS: u32 = 2;
 
 /// The longest pause between heartbeats that the detector takes for normal.
@@ -95,7 +95,7 @@ impl Gossip {
         self.view.subscribe()
     }
 
-    /// Tells the others about this node. Nothing is sent where nothing changed.
+    /// Publishes this node's facts. Nothing is sent if nothing changed.
     pub async fn publish(&self, facts: &Facts) {
         let Ok(text) = serde_json::to_string(facts) else { return };
         self.handle.with_chitchat(|state| state.self_node_state().set(FACTS_KEY, &text)).await;
@@ -137,7 +137,7 @@ impl Gossip {
         });
     }
 
-    /// Done once a member has said that it stops: the view has something new.
+    /// Completes when a member announces that it stops, which changes the view.
     pub async fn a_member_stops(&self) {
         self.inbox.a_member_stops().await;
     }

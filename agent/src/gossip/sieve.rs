@@ -1,11 +1,11 @@
 //! What of a member's gossip counts: only what it says of itself.
 //!
-//! chitchat believes any member about every other one, heartbeats included, so that one bad node could keep a dead one
-//! alive, silence a live one for good (a heartbeat that no real one can follow), change what another says of itself,
-//! fill memory with nodes that do not exist, or end the gossip of others with a message that trips an assertion. Here
-//! each node is believed about itself alone, in its newest life, within bounds; of the others only those that this node
-//! has heard itself stay in a message, without their heartbeats, for they tell what need not be told to its sender
-//! again. Whoever cannot hear a node therefore takes it for silent, whatever third ones say, and the owner asks (R7).
+//! chitchat trusts any member about every other one, heartbeats included. So one bad node could keep a dead one alive,
+//! silence a live one for good (with a heartbeat that no real one can follow), change another's facts, fill memory with
+//! invented nodes, or end the others' gossip by tripping an assertion. Here each node is trusted only about itself, in
+//! its newest generation, within bounds. Entries about others stay only if this node has had direct contact with them,
+//! and without heartbeats: they show what the sender need not be sent again. So a node without direct messages from
+//! another considers it silent, whatever third nodes say, and the owner probes it (R7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,14 +22,14 @@ use landfall_proto::allowance::{Allowance, Quota};
 /// Messages of one member: two busy nodes exchange two rounds at the same time, and a node that was stopped catches up.
 const MESSAGES: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };
 
-/// Lives of one member: each stays in chitchat's memory until it is forgotten ([`super::GRACE`]), so that a member that
-/// began anew all the time would fill it. A node that is started this often is accepted after each start.
+/// Generations of one member. Each stays in chitchat's memory until it is forgotten ([`super::GRACE`]), so constant
+/// restarts would fill it. A node that restarts at this rate is still accepted each time.
 const LIVES: Quota = Quota { at_once: 16, every: Duration::from_secs(10) };
 
-/// A life that has been silent for so long is over, and another may follow whatever its number: clocks go back.
+/// After this much silence a generation is over, and one with any number may follow: clocks can go back.
 const LIFE_OVER_AFTER: Duration = Duration::from_secs(15);
 
-/// The highest heartbeat and version: one a microsecond for nine years. Nothing counts on from the end of the numbers.
+/// The highest heartbeat and version: one a microsecond for nine years, and far from overflow.
 const COUNT_MAX: u64 = 1 << 48;
 
 /// Why a message of a member does not count at all.
@@ -41,7 +41,7 @@ pub enum Unfit {
     TooMany,
     /// It is of another cluster.
     OtherCluster,
-    /// It begins a new life more often than a node does.
+    /// It begins new generations more often than a real node does.
     TooManyLives,
     /// A heartbeat, a version or a value beyond the bounds.
     Beyond,
@@ -63,7 +63,7 @@ impl Unfit {
 /// What this node has received from a member directly.
 #[derive(Clone, Debug)]
 pub struct LastContact {
-    /// The life in which it spoke last.
+    /// The generation of its last message.
     pub life: ChitchatId,
     /// When that was.
     pub at: Time,
@@ -79,7 +79,7 @@ struct Sender {
     lives: Allowance,
 }
 
-/// Sorts what arrives, for this life of this node.
+/// Filters incoming messages, for this node's present generation.
 #[derive(Clone, Debug, Default)]
 pub struct Sieve {
     own: Option<ChitchatId>,
@@ -93,8 +93,8 @@ impl Sieve {
         *self = Self { own: Some(own), cluster, senders: BTreeMap::new() };
     }
 
-    /// What counts of the message `bytes` of `member`, which the member list has at `address`, as bytes for chitchat;
-    /// nothing where this node does not take part yet.
+    /// The valid part of the message `bytes` from `member`, listed at `address`, as bytes for chitchat. Nothing if this
+    /// node does not take part yet.
     pub fn sift(
         &mut self,
         member: MemberId,
@@ -117,7 +117,7 @@ impl Sieve {
         }
         let name = member.number().to_string();
         let is_sender = |id: &ChitchatId| *id.node_id == *name && id.gossip_advertise_addr == address;
-        // The newest life that the message names is the one that speaks.
+        // The newest generation that the message names is the speaker's.
         let named = message.digest.iter().map(|known| &known.id).chain(message.news.iter().map(|news| &news.id));
         if let Some(life) = named.filter(|id| is_sender(id)).max_by_key(|id| id.generation_id) {
             sender.speaks_in(life, now)?;
@@ -131,7 +131,7 @@ impl Sieve {
         Ok(Some(Message { step: message.step, digest, news, cluster: message.cluster }.write()))
     }
 
-    /// Of each node one entry at most: the speaker's as it is, those of others to know what they need not be told.
+    /// At most one entry a node: the speaker's unchanged, the others' only to show what need not be sent again.
     fn digest(
         &self,
         own: &ChitchatId,
@@ -183,7 +183,7 @@ impl Sender {
     fn speaks_in(&mut self, life: &ChitchatId, now: Time) -> Result<(), Unfit> {
         match &mut self.heard {
             Some(heard) if heard.life == *life => (heard.at, heard.stops) = (now, false),
-            // Late words of an earlier life: what counts in the message is what it says of the present one.
+            // A late message of an earlier generation: only what it says of the present one counts.
             Some(heard) if heard.life.generation_id > life.generation_id && now.since(heard.at) < LIFE_OVER_AFTER => {}
             heard => {
                 if !self.lives.take(LIVES, now) {

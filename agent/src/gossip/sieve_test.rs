@@ -74,7 +74,7 @@ fn a_sender_speaks_for_itself_only() {
         known(id(ME, 99), 9),
         known(id(ME, 100), u64::MAX),
     ];
-    // What this node, the other one and nobody say of themselves.
+    // Facts of this node, of the other one, and of a node that does not exist.
     let words = vec![
         news(id(ME, 100), u64::MAX, "forged"),
         news(id(OTHER, 50), 5, "forged"),
@@ -135,7 +135,7 @@ fn a_node_that_starts_again_is_heard_in_its_new_life_even_where_its_clock_went_b
     let says = |life| message(vec![known(id(BAD, life), 3)], vec![news(id(BAD, life), 1, "new")]);
     assert_eq!(stand.hear(BAD, &says(60)).unwrap().news.len(), 1);
     assert_eq!(stand.life(BAD), Some(60));
-    // A late word of the life before.
+    // A late message of the previous generation.
     let late = stand.hear(BAD, &says(50)).unwrap();
     assert!(late.news.is_empty() && late.digest.is_empty() && stand.life(BAD) == Some(60));
     stand.now = stand.now.after(LIFE_OVER_AFTER);

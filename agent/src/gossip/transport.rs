@@ -22,8 +22,8 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 
 use super::sieve::{Sieve, Unfit};
 
-/// Messages that wait for one peer: a second of gossip. More means that the peer does not answer; the next round tells
-/// it everything anew.
+/// Messages that wait for one peer: a second of gossip. More means that the peer does not answer; the next round
+/// repeats everything.
 const LINK_QUEUE: usize = 16;
 
 /// Messages that wait for the gossip loop: a full round of the largest cluster. One that was sifted holds some tens of
@@ -33,7 +33,7 @@ const INBOX_QUEUE: usize = 256;
 /// The largest message: chitchat's own bound.
 const MESSAGE_MAX: usize = 65_507;
 
-/// Where gossip goes: the members, by address. Whoever is not in it is sent nothing.
+/// Where gossip goes: the members, by address. Other addresses are sent nothing.
 #[derive(Clone)]
 pub struct GossipLinks {
     calls: Calls,
@@ -69,8 +69,8 @@ impl GossipInbox {
         Self { sender, receiver: Arc::new(Mutex::new(receiver)), sieve: Arc::default(), clock, stopped: Arc::default() }
     }
 
-    /// Reads gossip of the member at the other end of `link` until the connection ends. What does not count is told to
-    /// `unfit`. Who that is, and at which address the list has it, is looked up for each message: it may move meanwhile.
+    /// Reads the gossip of the member at the other end of `link` until the connection ends, and passes rejections to
+    /// `unfit`. The member and its listed address are looked up for each message, because it may move.
     pub async fn feed(&self, link: &Link, unfit: impl Fn(Unfit)) {
         let connection = link.connection();
         let end = loop {
@@ -110,7 +110,7 @@ impl GossipInbox {
         }
     }
 
-    /// Done once a member has said that it stops, since this was asked last.
+    /// Completes when a member has announced its stop since the last call.
     pub async fn a_member_stops(&self) {
         self.stopped.notified().await;
     }
@@ -148,8 +148,8 @@ impl Transport for QuicTransport {
 struct QuicSocket {
     links: GossipLinks,
     inbox: GossipInbox,
-    /// What waits for each peer, with whom its task dials: a replaced node has its predecessor's address and another
-    /// key.
+    /// Each peer's queue, with the target that its task dials: a replaced node has its predecessor's address and
+    /// another key.
     queues: BTreeMap<SocketAddr, (Target, mpsc::Sender<Bytes>)>,
 }
 
@@ -183,7 +183,7 @@ impl Socket for QuicSocket {
     }
 }
 
-/// Carries one peer's messages: as a datagram where one fits, else as a stream of its own.
+/// Carries one peer's messages: as a datagram if it fits, else as a stream of its own.
 async fn carry(calls: Calls, target: Target, mut queue: mpsc::Receiver<Bytes>) {
     while let Some(bytes) = queue.recv().await {
         let link = match calls.link(&target, Alpn::Gossip).await {

@@ -1,13 +1,12 @@
 //! chitchat's messages as bytes, taken apart before chitchat sees them.
 //!
-//! Its own decoder believes what it reads: it makes state for every node that a message names, and holds what several
-//! of its assertions check to be true. So a message is read here, within bounds; the [`sieve`](super::sieve) decides
-//! what of it counts; and only that is put together again and given to chitchat. The format is that of chitchat 0.11.2,
-//! whose version is pinned for this reason.
+//! chitchat's decoder trusts its input: it creates state for every node that a message names, and asserts things that a
+//! sender controls. So a message is parsed here, within bounds. The [`sieve`](super::sieve) decides what counts, and
+//! only that is encoded again for chitchat. The format is that of chitchat 0.11.2, which is therefore pinned.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// One life of a node.
+/// One generation of a node.
 pub use chitchat::ChitchatId;
 
 use landfall_replica::pack;
@@ -35,10 +34,10 @@ pub enum Step {
     Ack = 2,
 }
 
-/// How much of one node its teller knows.
+/// How much of one node its sender knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDigest {
-    /// The node, in one of its lives.
+    /// The node, in one of its generations.
     pub id: ChitchatId,
     /// Its newest heartbeat.
     pub heartbeat: u64,
@@ -64,7 +63,7 @@ pub struct Value {
 /// News of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
-    /// The node, in one of its lives.
+    /// The node, in one of its generations.
     pub id: ChitchatId,
     /// As in [`NodeDigest`].
     pub collected: u64,
@@ -88,8 +87,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Reads a message; `None` where the bytes are no such message or go beyond a bound. What names a version without a
-    /// value, which our nodes never say, is left out.
+    /// Parses a message; `None` if the bytes are invalid or exceed a bound. An entry with a version but no value, which
+    /// Landfall's nodes never send, is left out.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let mut bytes = Bytes(bytes.strip_prefix(&PREAMBLE)?);
         let step = match bytes.byte()? {
@@ -109,7 +108,7 @@ impl Message {
         let mut out = PREAMBLE.to_vec();
         out.push(self.step as u8);
         if self.step != Step::Ack {
-            // Lists, texts and blocks have two bytes for their lengths, which what was read above keeps.
+            // Lists, texts and blocks have two-byte lengths, which everything that was parsed above fits.
             out.extend((self.digest.len() as u16).to_le_bytes());
             for known in &self.digest {
                 put_id(&mut out, &known.id);

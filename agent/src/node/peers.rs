@@ -202,7 +202,7 @@ pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
     node.state().peers.get(cap).is_some_and(|peer| peer.list.by_key(key).is_some())
 }
 
-/// Tells a VM's primary that its replica is received elsewhere now. A lost notice is no harm: the primary asks the CAP.
+/// Notifies a VM's primary that its replica has moved. A lost notice is harmless: the primary asks the CAP.
 pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
     let Some(peer) = state.peers.get(primary) else { return };
     for target in peer_targets(&peer.list) {

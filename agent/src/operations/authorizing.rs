@@ -22,7 +22,7 @@ pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
     state.authorization.values().map(|entry| status(entry.clone().into())).collect()
 }
 
-/// Adds an entry, or replaces the one with the same primary. Refused where no node has the storage location.
+/// Adds an entry, or replaces the one with the same primary. Refused if no node has the storage location.
 pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
     check_storage(node, &entry.storage)?;
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
@@ -30,7 +30,7 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
     Ok(entry)
 }
 
-/// Says whether a primary is trusted, and adds its entry if there is none.
+/// Sets whether a primary is trusted, and adds its entry if there is none.
 pub async fn trust(
     node: &Node,
     primary: PrimaryPattern,
@@ -104,7 +104,7 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
     Ok(AuthorizationRemoved { primary, stopped })
 }
 
-/// The nodes that may store replicas, with what they say of their storage locations: this one by its own file.
+/// The nodes that may store replicas, with their reported storage locations. This node's come from its file.
 fn hosts(node: &Node, state: &State) -> Vec<Host> {
     let view = node.view.borrow();
     let storage = |member| {
@@ -112,7 +112,7 @@ fn hosts(node: &Node, state: &State) -> Vec<Host> {
             return Some(node.config.storage.iter().map(|location| location.name.clone()).collect());
         }
         let facts = view.get(&member)?.facts.as_ref()?;
-        // It has some, and has not heard of them from its VM service yet.
+        // Every host has a location, so an empty list means that its VM service has not reported yet.
         let known = !facts.storage.is_empty();
         known.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
     };
@@ -125,7 +125,7 @@ pub fn unknown_storage(node: &Node, state: &State) -> Vec<Named> {
     let hosts = hosts(node, state);
     let settings = state.resolved_settings();
     let entries = state.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
-    // Nobody asks for it while the table decides.
+    // The setting is unused while the table decides.
     let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
     let setting = setting.map(|name| ("default_storage_location".to_owned(), name));
     let named = entries.chain(setting);

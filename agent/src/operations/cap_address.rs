@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::node::reach::{self, Way};
 use landfall_api::shapes::cap_address::CapAddressStatus;
 
-/// What a member says of it; this node's own is known at once.
+/// A member's report on the address; this node's own is known immediately.
 pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     match &node.cap_address {
         Some(keeper) if member == node.me => Some(keeper.facts()),
@@ -26,7 +26,7 @@ pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     }
 }
 
-/// Where the address is; `owner` is who owns the CAP, as far as this node can tell. `None` where the CAP has none.
+/// Where the address is; `None` if the CAP has none. `owner` is the CAP's owner as this node sees it.
 pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressStatus> {
     let cap = state.found.as_ref()?.cap_address.as_ref()?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
@@ -62,7 +62,7 @@ pub fn fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapA
     })
 }
 
-/// Dials each of the addresses from here, whoever answers.
+/// Dials each of the addresses from this node, and accepts any node that answers.
 pub async fn dial(node: &Node, state: &State, end: Instant) -> Vec<(String, Option<String>)> {
     let Some(found) = &state.found else { return Vec::new() };
     let mut dialled = Vec::new();

@@ -78,10 +78,10 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     })
 }
 
-/// How long an agent may have heard too few of the others after its start.
+/// How long after its start an agent may still lack contact with a majority.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 
-/// What to do about members that do not answer, where a majority is missing for that reason.
+/// Remedies for the members that do not answer, if they cost the majority.
 fn unanswered(node: &Node, state: &State) -> Vec<String> {
     if has_majority(node) || node.since.elapsed() < HEARD_WITHIN {
         return Vec::new();
@@ -100,11 +100,11 @@ fn unanswered(node: &Node, state: &State) -> Vec<String> {
     std::iter::once(message).chain(readdressing::not_here(node)).collect()
 }
 
-/// The owner as far as this node can tell: nobody where it would be this node and its lease is over, nor where too few
-/// voters answer for anybody to act.
+/// The owner as this node sees it. `None` if that would be this node and its lease is over, or if too few voters answer
+/// for any owner to act.
 fn owner(node: &Node, state: &State) -> Option<NodeName> {
     let claim = state.claim.as_ref()?;
-    // One that takes no part hears of no other.
+    // A node that takes no part in consensus learns of no new leader.
     let leads = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
     let acts = claim.member != node.me || node.owner.acting().is_some();
     (leads && acts && has_majority(node))
@@ -182,7 +182,7 @@ pub(super) fn standing(node: &Node, member: MemberId) -> NodeState {
     }
 }
 
-/// Whether the owner holds `member` for lost: it says so itself, to the others in gossip.
+/// Whether the owner considers `member` lost. Other nodes learn that from the owner's gossip.
 fn lost(node: &Node, member: MemberId) -> bool {
     let Some(owner) = node.state().claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me) else {
         return node.down.borrow().contains_key(&member);
@@ -317,7 +317,7 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
     .collect()
 }
 
-/// Makes a token or code worthless.
+/// Revokes a token or code.
 pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refusal> {
     if !node.state().tickets.contains(&id.0) {
         return Err(Refusal::new(Class::NotFound, "not_found", format!("there is no token or code {id}"))

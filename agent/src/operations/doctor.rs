@@ -33,7 +33,7 @@ use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::vm::Health;
 use landfall_api::shapes::wait::WaitSeconds;
 
-/// How long it takes at most where nothing else is said: two handshakes that fail, one after the other, and a little.
+/// The default time limit: two failing handshakes in a row, and a margin.
 pub const DEFAULT_SECONDS: u64 = 10;
 
 /// Nodes that are tried at one time: each costs three connections.
@@ -52,7 +52,7 @@ struct Tried {
     certificate: Option<(String, UnixMillis)>,
 }
 
-/// Looks at everything, for `wait` at most.
+/// Checks everything, for at most `wait`.
 pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let end = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_SECONDS), WaitSeconds::duration);
     let node = &control.node;
@@ -294,7 +294,7 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
         }
         Some(Ok(_)) => lines.push(line(label, me, "control", &own.0, Err("it could not be checked".to_owned()))),
         Some(Err(error)) => lines.push(line(label, me, "control", &own.0, Err(error.to_string()))),
-        // It was not reached in the first place, which is told.
+        // It was not reached at all, which is already reported.
         None => {}
     }
     let label = || label.to_owned();

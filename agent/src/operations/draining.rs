@@ -18,17 +18,17 @@ use landfall_api::shapes::node::{NodeDrained, RemainingReplica};
 use landfall_api::shapes::vm::NamedVm;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
-/// How often a caller that waits looks.
+/// How often a waiting caller polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// For how long everything that is left must have a reason to stay before that is the answer: a candidate that is heard
-/// of a moment late is none.
+/// How long all remaining replicas must have a reason to stay before that is the answer: a candidate that reports a
+/// moment late is no such reason.
 const STAYS_FOR: Duration = Duration::from_secs(5);
 
 /// What a failure names; the answer without a wait lists all of it.
 const NAMED_MAX: usize = 8;
 
-/// Drains a node; waits, where the caller does, until nothing moves any more.
+/// Drains a node. If the caller waits, waits until nothing moves any more.
 pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
     let member = set(node, name, true).await?;
     let Some(wait) = wait else { return Ok(complete(node, &member).await) };
@@ -43,7 +43,7 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
         if !staying || (now.remaining.is_empty() && now.owner) {
             only_stays = None;
         } else if only_stays.get_or_insert_with(Instant::now).elapsed() >= STAYS_FOR {
-            // What is left there are further copies that no other node can take: nobody needs the node for them.
+            // Only additional copies remain, which no other node can take. The node is not needed for them.
             let spare = !now.owner && now.remaining.iter().all(|replica| replica.kept_by.is_some());
             return match spare && decides_without(node, member.id) {
                 true => Ok(complete(node, &member).await),

@@ -1,8 +1,8 @@
 //! `cluster leave`, at the node that leaves.
 //!
-//! Refused where the cluster would lose its quorum, a replica that no other node can take, or the sender of a VM.
-//! Then the node is drained, the owner commits its removal, and what it had as a member is set aside, the enrolment
-//! first: without that it is no member, whatever else a crash has left.
+//! Refused if the cluster would lose its quorum, a replica that no other node can take, or the sender of a VM.
+//! Otherwise the node is drained, the owner commits its removal, and its member files are set aside. The enrolment goes
+//! first: without it the node is no member, whatever else a crash has left.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 /// The pause between two tries.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long replicas may take to be moved away where no time is given.
+/// How long replicas may take to be moved away by default.
 const DRAIN_SECONDS: u64 = 3600;
 
 /// Takes this node out of its cluster and sets its state aside.
@@ -51,7 +51,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
             removed(node).await?;
         }
         (true, _) => {
-            // As far as it goes: whoever forces it knows that the rest may have to do without this node.
+            // Best effort: an operator who forces this knows that the rest may have to do without this node.
             if node.owner.acting().is_some()
                 && let Err(refusal) = steering::change_owner(node, None).await
             {
@@ -70,7 +70,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
     Ok(ClusterLeft { node: name, cluster, set_aside, warnings })
 }
 
-/// What no force helps with: without this node there would be no cluster.
+/// Refuses, even with force, if there would be no cluster without this node.
 fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
     let others: Vec<bool> =
@@ -133,7 +133,7 @@ fn sent_here(state: &State, node: &Node) -> Vec<String> {
     sent.map(|primary| primary.vm.name.to_string()).collect()
 }
 
-/// Moves everything away, the CAP too. Where that fails the node is as drained as it was before.
+/// Moves everything away, the CAP too. On failure the node's earlier drain state is restored.
 async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     if node.config.witness {
         return Ok(());
@@ -152,7 +152,7 @@ async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Has the owner remove this node. Its answer may be that the connection is closed: a removed node is out at once.
+/// Has the owner remove this node. The answer may be a closed connection: removal disconnects immediately.
 async fn removed(node: &Node) -> Result<(), Refusal> {
     let request = RequestId { session: node.outside.random.u128(), sequence: 1 };
     let deadline = Instant::now() + REMOVE_DEADLINE;
@@ -169,7 +169,7 @@ async fn removed(node: &Node) -> Result<(), Refusal> {
     }
 }
 
-/// One try: `Err` where it is not known whether the node is removed.
+/// One try: `Err` if it is not known whether the node is removed.
 async fn ask(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Refusal> {
     let target = node.owner_target()?;
     match question::propose(Some(request), Command::Remove(node.me)).ask(&node.calls, &target, ATTEMPT_DEADLINE).await {

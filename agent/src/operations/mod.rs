@@ -1,4 +1,4 @@
-//! What an agent does for those on its machine: [`Operations`], carried out on the running agent.
+//! The local API's [`Operations`], carried out on the running agent.
 
 mod authorizing;
 mod cap_address;
@@ -68,7 +68,7 @@ use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
 /// How long `cluster init` and `cluster join` wait until the node sees itself as a member under an owner.
 const SETTLE: std::time::Duration = std::time::Duration::from_secs(15);
-/// How often it looks again meanwhile.
+/// How often it polls meanwhile.
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 impl Agent {
@@ -85,7 +85,7 @@ impl Agent {
         }
     }
 
-    /// The status once an owner is known and gossip has heard a majority, or as it is when that takes too long.
+    /// The status once an owner is known and gossip sees a majority, or the current status after a timeout.
     async fn formed_status(&self, membership: &Membership) -> Result<ClusterStatus, Refusal> {
         let node = &membership.control.node;
         let deadline = Instant::now() + SETTLE;

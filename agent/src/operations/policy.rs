@@ -101,8 +101,8 @@ pub(super) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result
         .remedy("upgrade the older nodes; `landfall cluster status` shows them"))
 }
 
-/// Waits until the VM service of every live node has acknowledged `revision`. Each is asked directly: gossip only
-/// shows.
+/// Waits until the VM service of every live node has acknowledged `revision`. Each is asked directly: gossip is only a
+/// hint.
 async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let state = node.state();
@@ -149,8 +149,8 @@ async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline:
     until_applied(ask, live, deadline).await
 }
 
-/// Whether a node may live that does not answer, by when it was heard last. An agent that has been `up_for` less than a
-/// death takes to show, `gone_after`, has not heard everybody yet: it must not take the silent for dead.
+/// Whether a silent node may be alive, by its last message. An agent that has been `up_for` less than `gone_after`, the
+/// time that a death takes to show, must not consider silent nodes dead.
 fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Duration) -> bool {
     match seen {
         Some(seen) => seen.live || seen.silent_since.is_none_or(|at| now.since(at) < gone_after),
@@ -158,8 +158,8 @@ fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Durati
     }
 }
 
-/// Asks a node until it says that it has applied, or the time is up. `ask` gives `None` once it is no member any more.
-/// Only a node that cannot be reached and is not held for live either is not waited for.
+/// Asks a node until it reports that it has applied, or the time is up. `ask` returns `None` once the node is no
+/// member. The wait skips only a node that is both unreachable and not considered live.
 async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     ask: impl Fn(Duration) -> F,
     live: impl Fn() -> bool,
@@ -214,7 +214,7 @@ pub fn settings_watch(node: &Node, from: Option<Revision>) -> Stream<SettingsEve
 struct Watching {
     node: Node,
     watcher: Watcher,
-    /// What is to be told before the feed is asked again: at most one revision's changes.
+    /// Events to send before the feed is read again: at most one revision's changes.
     ready: VecDeque<SettingsEvent>,
 }
 
@@ -335,7 +335,7 @@ mod tests {
 
     const WAIT: Duration = Duration::from_secs(1);
 
-    /// What a wait says of a node that fails every call and is held for live for the first `live` of them.
+    /// What a wait says of a node that fails every call and is considered live for the first `live` of them.
     async fn fails_every_call(live: u32) -> (Result<(), String>, u32) {
         let calls = Cell::new(0);
         let ask = |left: Duration| {
@@ -356,7 +356,7 @@ mod tests {
         let live =
             |seen: Option<Seen>, up_for| may_live(seen.as_ref(), at(60_000), Duration::from_secs(up_for), gone_after);
         assert!(live(None, 3) && !live(None, 60), "never heard");
-        // Heard once, which gossip does not count as a life yet.
+        // One message was received, which gossip does not count as live yet.
         assert!(live(Some(heard(false, Some(58_000))), 3));
         assert!(!live(Some(heard(false, Some(55_000))), 60), "silent for long enough");
         assert!(live(Some(heard(true, Some(55_000))), 60) && live(Some(heard(true, None)), 60));

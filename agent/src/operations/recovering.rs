@@ -23,7 +23,7 @@ use landfall_replica::folder::leftover;
 /// How long another member may take to show that it is alive.
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Begins the cluster's next life with this node alone, or says what that would give up.
+/// Begins the cluster's next incarnation with this node alone, or reports what that would give up.
 pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
     let membership = agent.member()?;
     let control = &membership.control;

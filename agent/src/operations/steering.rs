@@ -12,8 +12,8 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 
-/// How long the owner may take to hand the CAP over: its first lease, the beginning, the next election where the node
-/// that was named does not make it, and what is asked afterwards.
+/// How long the owner may take to hand the CAP over: its first lease, the start of the change, another election if the
+/// named node fails, and the final query.
 const MOVE_DEADLINE: Duration = Duration::from_secs(25);
 
 /// Gives the CAP to another node.
@@ -26,8 +26,7 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
     Ok(BrokerMoved { cap, owner, term, gap_ms })
 }
 
-/// Has the owner, whichever node it is, hand the CAP over; who owns it then, under which term, and the gap in
-/// milliseconds.
+/// Has the owner hand the CAP over. Returns the new owner, its term, and the gap in milliseconds.
 pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
     if node.owner.acting().is_some() {

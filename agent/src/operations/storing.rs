@@ -1,4 +1,4 @@
-//! `storage list` and `storage remove`: the files of replicas on the nodes, and an end to those of which nothing is left.
+//! `storage list` and `storage remove`: the replicas' files on the nodes, and removing those that are not needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredReplica, 
 use landfall_api::shapes::vm::VmSelector;
 use landfall_replica::folder::leftover::remove as remove_folder;
 
-/// How long a node may take to look through its storage.
+/// How long a node may take to scan its storage.
 const STORED_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Which replicas have files on the nodes of the cluster, the largest first.
@@ -46,7 +46,7 @@ async fn stored_at(control: &Parts, member: &Member) -> Result<Vec<StoredFiles>,
         };
         let last = part.last().map(|files| files.vm);
         all.extend(part);
-        // One that says the same again has nothing more to say.
+        // A node that sends the same part again has nothing more.
         if !more || last <= after {
             return Ok(all);
         }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::node::Node;
 
-/// How long a cluster of one node may take to speak the level that knows the setting: its owner looks once a second.
+/// How long a cluster of one node may take to speak the level that knows the setting: its owner checks once a second.
 const LEVEL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Gives the cluster the machine's time zone, unless that is UTC, or nobody has set one up.
@@ -30,7 +30,7 @@ pub(super) async fn adopt(node: &Node) {
 async fn set(node: &Node, command: Command) -> Result<(), Refusal> {
     let needed = settings::level_of(&command);
     let mut states = node.consensus.watch_state();
-    // Where it takes longer, the commit says why.
+    // After a timeout, the commit reports the reason.
     drop(timeout(LEVEL_DEADLINE, states.wait_for(|state| state.level >= needed)).await);
     node.proposer.commit(command).await.map(drop)
 }

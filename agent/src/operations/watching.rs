@@ -1,4 +1,4 @@
-//! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only tells people.
+//! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only alerts people.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::vms::parts::Parts;
 /// Keeps track of which peers are silent, as long as the agent runs.
 pub async fn watch_peers(agent: Agent) {
     let mut failing = BTreeMap::new();
-    // Not a pause after each round: a peer that is dead must not make the others hear this node less often.
+    // A fixed rate, not a pause after each round: a dead peer must not delay the questions to the others.
     let mut rounds = interval_at(Instant::now() + ASK_EVERY, ASK_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -54,7 +54,7 @@ pub async fn watch_peers(agent: Agent) {
                         node.events
                             .record(Happening::warning(causes::PEER_SILENT, format!("no node of {cap} answers")));
                     }
-                    // The only member that heard it last may be gone by now.
+                    // The only member that received its last message may be gone by now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
                     watched.silent.insert(cap, since);
                 }

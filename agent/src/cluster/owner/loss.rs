@@ -219,7 +219,7 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, rehome: Rehome
             };
             node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&at.node));
             if !node.config.testing.drop_moved_notices {
-                // Beside this loop: one that waits for a silent peer would be late, and then accuse no one.
+                // In the background: a silent peer would make this loop late, and then no node is declared down.
                 let (node, primary) = (node.clone(), replica.primary.clone());
                 let announced = Arc::clone(&state);
                 let sent = notices.send(async move {

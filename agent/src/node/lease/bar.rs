@@ -21,7 +21,7 @@ impl Drop for Bar {
 }
 
 impl ElectionBars {
-    /// A node that stands when [`stand_when_due`](super::stand_when_due) has it do so.
+    /// A node that stands when [`stand_when_due`](crate::cluster::owner::stand_when_due) has it do so.
     pub fn new(consensus: &Consensus) -> Self {
         consensus.set_elections(false);
         Self { bars: Arc::default() }
