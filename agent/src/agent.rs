@@ -40,8 +40,8 @@ use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 use landfall_vm::service::VmService;
 
-/// How long an agent that is told to stop tries to hand the CAP over: its first lease, and what a hand-over takes on a
-/// busy machine. A process supervisor waits much longer before it kills.
+/// How long a stopping agent tries to hand the CAP over: its first lease, and an owner change on a busy machine. A
+/// process supervisor waits much longer before it kills.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a new cluster may take until it has an owner: its first election, and a slow disk.
@@ -77,7 +77,7 @@ impl Agent {
         let identity_files = IdentityFiles::new(Arc::clone(&files));
         let key = Arc::new(identity_files.key(seams.outside.random.as_ref())?);
         let enrolment = identity_files.enrolment(&config.node)?;
-        // Even a member does not listen before it knows again whom it believes.
+        // Even a member does not listen before it has restored its trust.
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
         let outside = &seams.outside;
         let control = Endpoint::bind(outside, Role::Control, config.listen, trust.clone(), identity.clone())?;
@@ -166,8 +166,8 @@ impl Agent {
         })
     }
 
-    /// Founds a cluster with this node as its only member. The CAP has an address of its own where `address` has one,
-    /// on the interface that comes with it.
+    /// Founds a cluster with this node as its only member. The CAP has an address of its own if `address` has one, on
+    /// the interface that comes with it.
     pub async fn found(
         &self,
         cluster: ClusterName,
@@ -272,7 +272,7 @@ impl Agent {
         IdentityFiles::clear(&*inner.seams.storage, &inner.config.data_dir, &aside)
     }
 
-    /// The address, provided that this node could have it: whoever founds a cluster is told at once what is wrong.
+    /// The address, if this node could have it: the operator who founds a cluster learns of a fault immediately.
     fn checked(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
         let config = &self.inner.config;
         for (field, own) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
@@ -300,7 +300,7 @@ impl Agent {
         }
     }
 
-    /// Starts to act as the member that `enrolment` makes this node; `new` where it has just become that.
+    /// Starts to act as the member that `enrolment` makes this node; `new` if it has just become that.
     async fn take_up(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
         let (inner, folder) = (&self.inner, self.inner.config.data_dir.join(STORE_FOLDER));
         if !new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
@@ -335,8 +335,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Makes ready to stop: takes the CAP over from nobody any more, and hands it to another node where this one owns
-    /// it. Returns after `HAND_OVER_DEADLINE` at the latest, whatever came of it.
+    /// Prepares to stop: no longer claims the CAP, and hands it to another node if this one owns it. Returns after
+    /// `HAND_OVER_DEADLINE` at the latest, whatever the outcome.
     pub async fn retire(&self) {
         let Some(membership) = self.membership() else { return };
         let node = &membership.control.node;
@@ -351,9 +351,9 @@ impl Agent {
         }
     }
 
-    /// Begins the cluster's next life with this node alone, which is `survivor`: ends what it does as a member,
-    /// rewrites its state, and goes on. The state that the new life begins with. Where that fails the node goes on in
-    /// the old one.
+    /// Begins the cluster's next incarnation with this node, `survivor`, alone: ends its membership, rewrites its
+    /// state, and restarts it. Returns the new incarnation's first state. On failure the node continues in the old
+    /// incarnation.
     pub async fn begin_next_life(&self, survivor: Survivor) -> Result<Arc<State>, Refusal> {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
@@ -368,8 +368,8 @@ impl Agent {
             links.iter().for_each(|link| link.close(Close::Done, "this node's cluster is being recovered"));
         }
         let begun = consensus::recover(Arc::clone(&kv), &survivor).await;
-        // A certificate that was renewed since is in the identity files. What cannot be read or written there keeps nobody from
-        // going on: a node that has done with its old life and has no new one would found a second cluster.
+        // The identity files may have a renewed certificate. A failure to read or write them must not stop this: a node
+        // between two incarnations would found a second cluster.
         let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
         if let Ok(state) = &begun {
             enrolment.line = state.ca.line.clone();
@@ -405,7 +405,7 @@ impl Agent {
         Ok(set_aside)
     }
 
-    /// Stops the agent in good order: the others know at once that it is gone, and its addresses are free. Its VM
+    /// Stops the agent in good order: the others learn immediately that it is gone, and its addresses are free. Its VM
     /// service and its VMs go on.
     pub async fn stop(&self) {
         let membership = self.inner.membership.send_replace(None);

@@ -25,7 +25,7 @@ use landfall_vm::config::{Faults, NodeConfig, NodeFile, VmServiceKind};
 use landfall_vm::directory::service_socket;
 use landfall_vm::service::VmService;
 
-/// What is logged where `LANDFALL_LOG` says nothing: consensus and gossip repeat themselves about every dead peer.
+/// The filter if `LANDFALL_LOG` is unset: consensus and gossip repeat themselves about every dead peer.
 const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_proto=warn,rustls=warn";
 
 /// Threads that run tasks. Work on disks has threads of its own, and hashes and compresses there; what is left is
@@ -33,10 +33,10 @@ const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_prot
 /// Locate).
 const WORKERS: usize = 1;
 
-/// How often the agent looks whether the node's VM service answers.
+/// How often the agent checks whether the node's VM service answers.
 const VM_SERVICE_CHECK: Duration = Duration::from_secs(3);
 
-/// Runs the agent of the node whose file is `file`, until it is told to stop (SIGTERM, SIGINT).
+/// Runs the agent of the node whose file is `file`, until SIGTERM or SIGINT.
 pub fn agent(file: &Path) -> Result<(), Vec<Refusal>> {
     run_agent(file, true)
 }
@@ -106,7 +106,7 @@ async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
     }
 }
 
-/// Starts the VM service wherever none answers, at first and whenever it is gone.
+/// Starts the VM service whenever none answers.
 async fn keep_vm_service(agent: Agent, spawn: Spawn) {
     let mut failing = false;
     loop {
@@ -128,7 +128,7 @@ async fn keep_vm_service(agent: Agent, spawn: Spawn) {
     }
 }
 
-/// Runs the `directory` VM service of the node whose file is `file`, until it is told to stop.
+/// Runs the `directory` VM service of the node whose file is `file`, until SIGTERM or SIGINT.
 pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
     let (config, file) = (load(file)?, absolute(file)?);
     start_log();
@@ -198,7 +198,7 @@ fn start_log() {
     drop(log.try_init());
 }
 
-/// Done when the process is told to stop.
+/// Completes when the process receives SIGTERM or SIGINT.
 fn stopped() -> Result<impl Future<Output = ()> + Send + 'static, Refusal> {
     let listen = |kind| {
         signal(kind).map_err(|error| {

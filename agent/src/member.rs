@@ -63,7 +63,7 @@ use crate::vms::parts::Parts;
 use landfall_api::events::{Events, Happening};
 use landfall_vm::config::NodeConfig;
 
-/// What a membership stands on.
+/// What a membership needs.
 pub struct MemberSetup {
     /// The node's file.
     pub config: Arc<NodeConfig>,
@@ -75,7 +75,7 @@ pub struct MemberSetup {
     pub identity_files: IdentityFiles,
     /// Its endpoints.
     pub calls: Calls,
-    /// Whom certificates are believed.
+    /// Which certificates are trusted.
     pub trust: Trust,
     /// Its VM service.
     pub vms: VmSide,
@@ -268,9 +268,8 @@ impl Membership {
         self.control.node.tasks.spawn(task);
     }
 
-    /// Runs what acts by the committed state: not before that is as new as it was when this node stopped. An operator's
-    /// pause, or that a replica is held elsewhere, may be in the last entries of the log, which count only once a
-    /// leader has said so.
+    /// Runs a task that acts on the committed state, once that is as new as when this node stopped. An operator's pause
+    /// or a replica's move may be in the last entries of the log, which count only once a leader has committed them.
     fn act(&self, node: &Node, task: impl Future<Output = ()> + Send + 'static) {
         let consensus = node.consensus.clone();
         self.run(async move {
@@ -299,7 +298,7 @@ impl Membership {
         renewal::has_lapsed(node) || !owner::hears(node)
     }
 
-    /// Goes on with the certificate that `welcome` brings; refused where that is another member's.
+    /// Adopts the certificate of `welcome`; refuses one that is for another member.
     pub fn come_back(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
         returning::take_in(&self.control.node, identity_files, welcome)
     }
@@ -309,7 +308,7 @@ impl Membership {
         Arc::clone(&self.kv)
     }
 
-    /// The state with which the cluster's next life would begin at this node: with everything that its log has.
+    /// The state with which the cluster's next incarnation would begin at this node: with everything that its log has.
     pub async fn foresee(&self) -> Result<Arc<State>, Refusal> {
         let foreseen = consensus::foresee(self.store(), self.enrolment.member).await;
         foreseen.map_err(|error| Refusal::new(Class::Failed, "consensus", error.to_string()).field("data_dir"))
@@ -328,8 +327,8 @@ impl Membership {
     }
 }
 
-/// Makes sure, at the founder, that the cluster's first command is committed, also after a crash in between. Only for
-/// one that has never had others: its log may be gone, and it would found a second cluster beside theirs.
+/// Ensures at the founder that the cluster's first command is committed, also after a crash. Only if it never had other
+/// members: otherwise its log may be lost, and it would found a second cluster.
 async fn found(node: Node, found: Found, remembered: MemberList) {
     if node.me != Found::FOUNDER || remembered.members.iter().any(|member| member.id != node.me) {
         return;
@@ -367,7 +366,7 @@ async fn watch_disk(node: Node, mut health: watch::Receiver<Health>, broken: wat
     ));
 }
 
-/// Tells whom the endpoint that speaks `alpn` has turned away.
+/// Reports the callers that the endpoint for `alpn` has turned away.
 async fn turned_away(node: Node, alpn: Alpn) {
     let endpoint = node.calls.endpoint(alpn).clone();
     loop {

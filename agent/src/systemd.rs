@@ -1,4 +1,4 @@
-//! What systemd wants of a service: word that it is ready and alive (sd_notify(3)), and log lines with a priority.
+//! What systemd wants of a service: readiness and watchdog messages (sd_notify(3)), and log lines with a priority.
 
 use std::fmt;
 use std::os::linux::net::SocketAddrExt;
@@ -17,7 +17,7 @@ use tracing_subscriber::registry::LookupSpan;
 /// How often the line of `systemctl status` is renewed.
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 
-/// Reports that the agent is ready, then that it lives and how it stands. Returns immediately without systemd.
+/// Reports that the agent is ready, then its liveness and status. Returns immediately without systemd.
 pub async fn report(operations: Arc<dyn Operations>) -> Option<()> {
     let name = std::env::var("NOTIFY_SOCKET").ok()?;
     let address =

@@ -1,8 +1,8 @@
-//! Frames without packet sockets, for an agent that has CAP_NET_ADMIN and nothing else: a tap device of its own, whose
-//! frames the kernel sends out at the interface, and which gets copies of those there that may say who has an address.
+//! Frames without packet sockets, for an agent that has only CAP_NET_ADMIN. It uses its own tap device: the kernel
+//! sends the device's frames out at the interface, and copies to it those that may claim an address.
 //!
-//! The device ends with the process. What a killed agent leaves at the interface are filters that lead nowhere; this
-//! node's next agent that has the address replaces them.
+//! The device ends with the process. A killed agent leaves dangling filters at the interface; this node's next agent
+//! that has the address replaces them.
 
 use std::io;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ pub struct Detour {
     device: SyncDevice,
     kernel: Rtnetlink,
     interface: u32,
-    /// Whether the kernel looks at what comes in at the interface for agents alone.
+    /// Whether the interface's ingress hook exists only for agents.
     looks: bool,
 }
 
@@ -58,7 +58,7 @@ impl Detour {
         self.kernel.redirect(&WRITTEN, device, interface)?;
         self.looks = self.kernel.begin_to_look(interface)?;
         for frames in &HEARD {
-            // Where a killed agent has left some, it had the kernel look as well.
+            // If a killed agent left filters, it also added the ingress hook.
             self.looks |= self.kernel.copy_no_more(frames, interface)?;
             self.kernel.copy(frames, interface, device)?;
         }

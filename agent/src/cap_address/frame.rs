@@ -60,7 +60,7 @@ pub fn announcement(mac: Mac, ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// "Who has `ip`?", asked by nobody in particular, so that nobody learns anything but who answers.
+/// "Who has `ip`?", without a sender address, so that no host learns anything from the question.
 pub fn probe(mac: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => arp_request(mac, Ipv4Addr::UNSPECIFIED, ip),
@@ -72,7 +72,7 @@ pub fn probe(mac: Mac, ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Who says in this frame that it has `ip`; `None` where nobody does.
+/// The host that claims `ip` in this frame, if any.
 pub fn claimant(frame: &[u8], ip: IpAddr) -> Option<Mac> {
     let kind = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
     let body = &frame[ETHER_HEADER..];

@@ -37,7 +37,7 @@ pub struct CapAddressKeeper {
     pub(crate) lease: Duration,
 }
 
-/// What keeping stands on.
+/// What the keeper needs.
 pub struct KeeperSetup<'a> {
     /// The machine.
     pub hosts: &'a dyn Hosts,
@@ -52,7 +52,7 @@ pub struct KeeperSetup<'a> {
 }
 
 impl CapAddressKeeper {
-    /// This node's part, where the CAP has an address and the node can own the CAP.
+    /// This node's part, if the CAP has an address and the node can own the CAP.
     pub async fn of(setup: KeeperSetup<'_>, cap: Option<CapAddress>) -> Result<Option<Arc<Self>>, Refusal> {
         match cap.filter(|_| !setup.config.witness) {
             Some(cap) => Ok(Some(Arc::new(Self::start(setup, cap).await?))),
@@ -60,12 +60,12 @@ impl CapAddressKeeper {
         }
     }
 
-    /// Takes away what an earlier life of this agent may have left in the kernel, and stands ready.
+    /// Removes what an earlier run of this agent may have left in the kernel, and starts the keeper.
     async fn start(setup: KeeperSetup<'_>, cap: CapAddress) -> Result<Self, Refusal> {
         let KeeperSetup { hosts, clock, lease, config, events } = setup;
         let interface = config.cap_interface.clone().unwrap_or_else(|| cap.interface().clone());
         let mut host = hosts.host(&interface, &cap).map_err(|error| untold(&error))?;
-        // Before this node can vote: what it had as the owner must be gone before anybody is elected with its help.
+        // Before this node can vote: its old address must be gone before it helps to elect another owner.
         let patience = clock.now().after(cap_address::LIFETIME + cap_address::LATE);
         while let Err(error) = host.clear() {
             if clock.now() >= patience {
@@ -111,12 +111,12 @@ impl CapAddressKeeper {
         &self.interface
     }
 
-    /// How things stand, as they change.
+    /// The address's state, as it changes.
     pub fn watch(&self) -> watch::Receiver<AddressState> {
         self.standing.clone()
     }
 
-    /// How things stand.
+    /// The address's current state.
     pub fn standing(&self) -> AddressState {
         self.standing.borrow().clone()
     }

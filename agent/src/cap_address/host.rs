@@ -12,21 +12,21 @@ use crate::decide::cap_address::{HostState, Link};
 
 /// The part of a machine that can have the CAP's address.
 pub trait Host: Send {
-    /// What the machine and this process are as to holding it.
+    /// Whether the machine and this process are able to hold it.
     fn means(&mut self) -> io::Result<HostState>;
     /// The interface alone.
     fn link(&mut self) -> io::Result<Option<Link>>;
-    /// Sends `address` to the kernel, for its short life.
+    /// Sends `address` to the kernel, with its short lifetime.
     fn put(&mut self, link: &Link, address: &HostAddress) -> io::Result<()>;
-    /// Takes the addresses from whatever interface has one of them with an end; how many there were.
+    /// Removes the addresses from any interface that has them with a lifetime; returns how many there were.
     fn clear(&mut self) -> io::Result<usize>;
-    /// Opens the interface for what follows, where it is not open; from now on another holder is noticed.
+    /// Opens the interface for the calls below, unless it is open. From now on another holder is noticed.
     fn attend(&mut self) -> io::Result<()>;
-    /// Tells everybody that the addresses are here.
+    /// Announces that the addresses are here.
     fn announce(&mut self) -> io::Result<()>;
     /// Asks who else has them.
     fn probe(&mut self) -> io::Result<()>;
-    /// Who else has said so since the last look.
+    /// The other hosts that have claimed them since the last call.
     fn claimants(&mut self) -> Vec<String>;
     /// Closes the interface.
     fn leave(&mut self);
@@ -104,7 +104,7 @@ impl Host for Machine {
         };
         self.routed = self.cap.addresses().iter().map(beside).collect();
         match &self.wire {
-            // Who had the address until now has said so.
+            // Claims so far came from the previous holder.
             Some(wire) if Some(wire.interface()) == index => drop(wire.claimants()),
             _ => {
                 self.leave();

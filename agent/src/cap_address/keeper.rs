@@ -1,5 +1,4 @@
-//! The thread that has the address: it alone asks the kernel, so that a kernel that takes its time holds up nothing
-//! else.
+//! The thread that holds the address. Only it calls the kernel, so that a slow kernel blocks nothing else.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +15,10 @@ use super::stands::{AddressState, Hold};
 use crate::decide::cap_address::{self, Announcements, Link, PROBE_INTERVAL, Renewal, Rival};
 use landfall_api::events::{Events, Happening};
 
-/// How often a holder looks at its interface and at what came in: half of what a lease's renewals are apart.
+/// How often a holder checks its interface and incoming frames: half the interval between lease renewals.
 const CHECK_HOLDING: Duration = Duration::from_millis(250);
 
-/// How often a node that does not hold the address looks whether it could.
+/// How often a node that does not hold the address checks whether it could.
 const CHECK_IDLE: Duration = Duration::from_secs(1);
 
 /// What the thread is to do next. The newest order replaces one that was not taken yet.
@@ -55,7 +54,7 @@ pub struct Taken {
 }
 
 impl Orders {
-    /// Hold the address, on the strength of this.
+    /// Hold the address, justified by `hold`.
     pub fn renew(&self, hold: Hold) {
         self.next.lock().renewal = Some(hold);
         self.given.notify_one();
@@ -98,13 +97,13 @@ pub struct Keeper {
     pub interface: InterfaceName,
     /// What is held.
     pub cap: CapAddress,
-    /// Why this node would not answer at the address, where its file says so.
+    /// Why this node would not answer at the address, if its file says so.
     pub unanswered: Option<String>,
     /// Where people are notified.
     pub events: Events,
     /// This node.
     pub node: NodeName,
-    /// Where the rest of the agent reads how things stand.
+    /// Where the rest of the agent reads the address's state.
     pub standing: watch::Sender<AddressState>,
     /// The drops that were carried out.
     pub dropped: watch::Sender<Dropped>,
@@ -154,14 +153,14 @@ impl Keeper {
         if self.having.is_some() { CHECK_HOLDING } else { CHECK_IDLE }
     }
 
-    /// When something is due that no order and no look brings.
+    /// The time until the next timed action that no order or check triggers.
     fn due_in(&self, now: Time) -> Option<Duration> {
         let waiting = self.waiting.map(|hold| hold.from);
         let announcement = self.having.as_ref().and_then(|having| having.announcements.next());
         waiting.into_iter().chain(announcement).map(|at| at.since(now)).min()
     }
 
-    /// Sends the address to the kernel, where the clock allows it.
+    /// Sends the address to the kernel, if the clock allows it.
     pub fn renew(&mut self, hold: Hold) {
         let link = match self.usable_link() {
             Ok(link) => link,
@@ -177,7 +176,7 @@ impl Keeper {
                     self.waiting = Some(hold);
                     return;
                 }
-                // The kernel ends what it still has.
+                // The kernel lets the address expire.
                 Renewal::TooLate => return,
                 Renewal::Send => sent = self.host.put(&link, address),
             }
@@ -203,7 +202,7 @@ impl Keeper {
         }
     }
 
-    /// The interface, where the address can be on it.
+    /// The interface, if the address can be on it.
     fn usable_link(&mut self) -> Result<Link, String> {
         if let Some(fault) = &self.unanswered {
             return Err(fault.clone());
@@ -261,7 +260,7 @@ impl Keeper {
         })
     }
 
-    /// Looks whether the address can be held here.
+    /// Checks whether the address can be held here.
     pub fn check(&mut self) {
         if self.having.is_some() {
             if let Err(fault) = self.usable_link() {
@@ -317,7 +316,7 @@ impl Keeper {
         }
         let gone = having.rival.gone(now);
         let rival = having.rival.who().map(str::to_owned);
-        // Who had learned the other's place learns this one again.
+        // Hosts that had learned the rival's link-layer address learn this one again.
         let announced = if announce || gone.is_some() { self.host.announce() } else { Ok(()) };
         if let Err(error) = announced.and(probed) {
             self.unannounced(&error);
@@ -334,7 +333,7 @@ impl Keeper {
         self.stand(|standing| standing.rival = rival);
     }
 
-    /// Some clients will find the address late. Told once as long as it is held.
+    /// Some clients will find the address late. Reported once while it is held.
     fn unannounced(&self, error: &io::Error) {
         let why = error.to_string();
         if self.standing.borrow().unannounced.as_ref() == Some(&why) {

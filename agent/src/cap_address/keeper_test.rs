@@ -176,7 +176,7 @@ fn a_renewal_that_is_late_is_not_sent_and_one_that_became_late_is_taken_back() {
     let old = Hold { t0: at(9_500), from: at(0) };
     keeper.renew(old);
     assert_eq!(model.has(), 0);
-    // The process stood still between the look at the clock and the kernel's answer.
+    // The process stalled between reading the clock and the kernel's answer.
     model.change(|state| state.slow = Duration::from_millis(500));
     keeper.renew(Hold { t0: at(10_000), from: at(0) });
     assert_eq!((model.has(), keeper.standing.borrow().held), (0, false));

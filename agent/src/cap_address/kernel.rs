@@ -1,5 +1,5 @@
-//! Addresses of this machine's interfaces, asked and changed by rtnetlink. Every call is one request and its answer,
-//! done when it returns: between the caller's look at the clock and the kernel nothing else comes.
+//! Reads and changes this machine's addresses by rtnetlink. Each call is one synchronous request, so that nothing comes
+//! between the caller's reading of the clock and the kernel.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -42,7 +42,7 @@ pub struct InterfaceAddress {
     pub ip: IpAddr,
     /// Bits of its mask.
     pub length: u8,
-    /// Whether it stands for good: what the agent sends has an end.
+    /// Whether it is permanent; the agent's addresses have a lifetime.
     pub permanent: bool,
 }
 
@@ -62,7 +62,7 @@ impl Rtnetlink {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// The interface of that name, where there is one.
+    /// The interface of that name, if there is one.
     pub fn link(&mut self, interface: &InterfaceName) -> io::Result<Option<Link>> {
         let mut found = None;
         let asked = self.ask(libc::RTM_GETLINK, NLM_F_REQUEST, &ByName(interface), |kind, payload| {
@@ -95,11 +95,11 @@ impl Rtnetlink {
         Ok(found)
     }
 
-    /// Adds `address` for [`LIFETIME`], or begins that anew where it stands. With a route for its subnet, unless `routed`
-    /// says that there is one (in IPv6 that one would get the address's end).
+    /// Adds `address` for [`LIFETIME`], or renews it. Also adds a route for its subnet, unless `routed` says that there
+    /// is one (in IPv6 that route would get the address's lifetime).
     ///
-    /// In IPv4 it has no subnet of its own. With one it would be that subnet's first address where it was added before the
-    /// node's own, and its removal would take the node's along (`promote_secondaries` in the kernel's ip-sysctl.rst).
+    /// In IPv4 it has no subnet of its own. Otherwise, if added before the node's own address, it would be the subnet's
+    /// primary, and removing it would remove the node's too (`promote_secondaries` in ip-sysctl.rst).
     pub fn put(&mut self, index: u32, address: &HostAddress, routed: bool) -> io::Result<()> {
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let mut message = message(index, address);

@@ -44,7 +44,7 @@ fn open(ip: &IpAddr, link: &LinkAddr) -> io::Result<Socket> {
 
 /// Classic BPF: load a byte.
 const LOAD: u16 = 0x30;
-/// Classic BPF: jump where it is equal, else elsewhere.
+/// Classic BPF: jump if equal.
 const JUMP: u16 = 0x15;
 /// Classic BPF: take so many bytes of the packet.
 const RETURN: u16 = 0x06;

@@ -1,8 +1,8 @@
-//! How things stand with the address on this node, and on the strength of what it is held.
+//! The address's state on this node, and what justifies holding it.
 
 use landfall_proto::seam::Time;
 
-/// On the strength of what the address is held.
+/// What justifies holding the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// When the quorum was asked that confirmed the lease.
@@ -11,7 +11,7 @@ pub struct Hold {
     pub from: Time,
 }
 
-/// How things stand with the address on this node.
+/// The address's state on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressState {
     /// Whether this node has it.

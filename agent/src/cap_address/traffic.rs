@@ -16,13 +16,13 @@ use super::kernel::Rtnetlink;
 const CHANGE: u16 = NLM_F_REQUEST | NLM_F_ACK;
 const ADD: u16 = CHANGE | NLM_F_CREATE | NLM_F_EXCL;
 
-/// Where filters for what comes in are, whoever has the kernel look at it (`ingress` or `clsact`).
+/// The parent of the filters for incoming frames, under either hook (`ingress` or `clsact`).
 const INCOMING: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
 
 /// Frames of an interface.
 #[derive(Clone, Copy, Debug)]
 pub struct Frames {
-    /// Their turn among the interface's filters: each has one of its own.
+    /// Their priority among the interface's filters, unique to each.
     pub turn: u16,
     /// Their EtherType.
     pub protocol: u16,
@@ -31,7 +31,7 @@ pub struct Frames {
 }
 
 impl Rtnetlink {
-    /// Has the kernel look at what comes in at the interface `index`; whether it did not do so before.
+    /// Adds the ingress hook to the interface `index`; returns whether it was missing.
     pub fn begin_to_look(&mut self, index: u32) -> io::Result<bool> {
         let mut message = at(index);
         (message.header.handle, message.header.parent) = (TcHandle { major: u16::MAX, minor: 0 }, TcHandle::INGRESS);
@@ -58,7 +58,7 @@ impl Rtnetlink {
     }
 
     /// Sends a copy of `frames` that come in at the interface `from` out at the interface `to`. Later filters see them
-    /// as if nothing had been.
+    /// unchanged.
     pub fn copy(&mut self, frames: &Frames, from: u32, to: u32) -> io::Result<()> {
         self.pass(frames, from, to, (TcMirrorActionType::EgressMirror, TcActionType::Unspec))
     }

@@ -13,8 +13,8 @@ use super::detour::Detour;
 use super::frame::{self, Mac};
 use super::sockets::Sockets;
 
-/// Frames that one look takes for each address, so that a flood of ARP hides nobody who has the address of IPv6, where
-/// each has a socket. Past it the rest waits for the next look, and the kernel drops what its buffer cannot hold.
+/// Frames that one check reads for each address. If each address has a socket, a flood of ARP thus hides no claim in
+/// IPv6. The rest waits for the next check, and the kernel drops what its buffer cannot hold.
 const FRAMES_MAX: usize = 64;
 
 /// Bytes of a frame that are read: what says who has an address comes within the first hundred.
@@ -28,7 +28,7 @@ pub(super) trait Line: Send {
     fn receive(&self, ip: IpAddr, bytes: &mut [u8; FRAME_MAX]) -> Option<usize>;
 }
 
-/// One interface, listened at and spoken on.
+/// One interface, open for sending and receiving.
 pub struct Wire {
     interface: u32,
     mac: Mac,
@@ -37,7 +37,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Opens the interface called `interface` for the addresses of `cap`; `None` where it is no Ethernet.
+    /// Opens the interface called `interface` for the addresses of `cap`; `None` if it is not Ethernet.
     pub fn open(interface: &InterfaceName, cap: &CapAddress) -> io::Result<Option<Self>> {
         let Some(link) = link_address(interface)? else { return Ok(None) };
         let Some(mac) = link.addr().filter(|_| link.hatype() == libc::ARPHRD_ETHER).map(Mac) else { return Ok(None) };
@@ -61,7 +61,7 @@ impl Wire {
         self.interface
     }
 
-    /// Tells everybody on the segment that this interface has the addresses.
+    /// Announces on the segment that this interface has the addresses.
     pub fn announce(&self) -> io::Result<()> {
         self.say(frame::announcement)
     }
@@ -75,7 +75,7 @@ impl Wire {
         self.ips.iter().try_for_each(|ip| self.line.send(*ip, &what(self.mac, *ip)))
     }
 
-    /// Who else has said since the last look that it has one of the addresses.
+    /// The other hosts that have claimed one of the addresses since the last call.
     pub fn claimants(&self) -> Vec<Mac> {
         let mut bytes = [0; FRAME_MAX];
         let mut found = Vec::new();
