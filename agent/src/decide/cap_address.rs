@@ -1,12 +1,12 @@
 //! Holding the CAP's address: when it may be sent to the kernel, when the predecessor's is surely gone, when to
 //! announce it, and what is in the way of holding it. The arithmetic, and nothing else.
 //!
-//! The address stands in the owner's kernel with a lifetime of one second, so that it goes by itself from an owner that
-//! is killed, stopped or hung. Facts about the kernel, measured: an address goes 1 s to 2 s after it was last sent (its
-//! expiry is looked for a second late where another address of the namespace has just changed), and sending one that
-//! has gone brings it back. It is sent only within L/4 of the time t0 at which the lease's quorum was asked, the clock
-//! read right before and right after. So it is gone at t0 + L/4 + 2 s at the latest. Nobody is elected before t0 + L
-//! ([`super::lease`]), so a new owner that waits 2 s - 3/4 L and a margin from its election is the only holder.
+//! The owner's kernel holds the address with a lifetime of one second, so it expires if the owner is killed, stopped or
+//! hung. Measured: an address expires 1 s to 2 s after it was last sent (the kernel checks a second late if another
+//! address of the namespace has just changed), and sending an expired one brings it back. It is sent only within L/4 of
+//! the time t0 at which the lease's quorum was asked, with the clock read right before and after. So it is gone by t0 +
+//! L/4 + 2 s. No node is elected before t0 + L ([`super::lease`]), so a new owner that waits 2 s - 3/4 L and a margin
+//! after its election is the only holder.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ use crate::decide::lease::{self, DRIFT_PER_MILLE, MARGIN};
 /// For how long the kernel keeps the address: whole seconds only, and 0 is refused.
 pub const LIFETIME: Duration = Duration::from_secs(1);
 
-/// How much later than that it may go: the kernel looks at most once a second.
+/// How much later than that it may go: the kernel checks at most once a second.
 pub const LATE: Duration = Duration::from_secs(1);
 
 /// When the address is announced, counted from when it was taken: a frame sent while a switch learns of the port is
-/// lost, and whoever learned the old place within the last second may ignore the first.
+/// lost, and a host that learned the old place within the last second may ignore the first.
 pub const ANNOUNCED_AT: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
@@ -41,7 +41,7 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// be what suffers.
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// After so long without a word of another holder it is gone: eight probes that nobody answered.
+/// Another holder counts as gone after this much silence: eight unanswered probes.
 pub const RIVAL_GONE_AFTER: Duration = Duration::from_secs(8);
 
 /// Until when an address may be sent on the strength of a quorum that was asked at `t0`.
@@ -75,11 +75,11 @@ pub enum Renewal {
     Wait(Time),
     /// It may be sent.
     Send,
-    /// It was asked too long ago: the next one will do, or the address goes by itself.
+    /// The quorum was asked too long ago: the next renewal will do, or the address expires.
     TooLate,
 }
 
-/// Whether the address may be sent at `now`, the quorum having been asked at `t0` by an owner that may from `from`.
+/// Whether the address may be sent at `now`. The quorum was asked at `t0`; the owner may hold it from `from` on.
 pub fn renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
     if now < from {
         Renewal::Wait(from)
@@ -132,7 +132,7 @@ pub struct Rival {
 /// What is to be done about another holder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Defence {
-    /// It is new: people must be told.
+    /// It is new, so an alarm is due.
     pub alarm: bool,
     /// The address is to be announced again.
     pub announce: bool,
@@ -173,10 +173,10 @@ pub struct Link {
     pub running: bool,
 }
 
-/// What this process and machine are as to holding the address.
+/// Whether this process and machine are able to hold the address.
 #[derive(Clone, Debug)]
 pub struct HostState {
-    /// The interface, where there is one of that name.
+    /// The interface, if there is one of that name.
     pub link: Option<Link>,
     /// Whether the process may change addresses (CAP_NET_ADMIN).
     pub permitted: bool,
@@ -184,7 +184,7 @@ pub struct HostState {
     pub fixed: Option<String>,
 }
 
-/// Why this node cannot hold the address on `interface`, with what to do; `None` where it can.
+/// Why this node cannot hold the address on `interface`, with what to do; `None` if it can.
 pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
     match means {
         HostState { permitted: false, .. } => Some(
@@ -209,7 +209,7 @@ pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
     }
 }
 
-/// Why nothing that comes to the CAP's address reaches a node that listens at `ip` and `port`; `None` where it does.
+/// Why nothing that comes to the CAP's address reaches a node that listens at `ip` and `port`; `None` if it does.
 pub fn unanswered((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String> {
     let anywhere = if cap.addresses().iter().any(|address| address.ip().is_ipv6()) { "[::]" } else { "0.0.0.0" };
     let remedy = format!("use listen = \"{anywhere}:{}\"", cap.port());

@@ -2,14 +2,14 @@
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// The CAP's own address, as the node that looks knows of it.
+/// The CAP's own address, as the checking node sees it.
 #[derive(Clone, Debug, Default)]
 pub struct CapAddressFact {
     /// The CAP.
     pub cap: String,
     /// The addresses, as text.
     pub addresses: String,
-    /// The owner, where there is one, and whether it has the address.
+    /// The owner, if there is one, and whether it has the address.
     pub owner: Option<(String, bool)>,
     /// Why the owner does not have it.
     pub fault: Option<String>,
@@ -19,12 +19,12 @@ pub struct CapAddressFact {
     pub unannounced: Option<String>,
     /// Members that could not have it, and why.
     pub unfit: Vec<(String, String)>,
-    /// What came of dialling it from here, where that was tried: each address, and why it was not reached.
+    /// What came of dialling it from here, if that was tried: each address, and why it was not reached.
     pub dialled: Vec<(String, Option<String>)>,
 }
 
 impl CapAddressFact {
-    /// How many things were looked at.
+    /// How many things were checked.
     pub fn checks(&self) -> usize {
         2 + self.dialled.len()
     }
@@ -38,7 +38,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
         let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.to_owned());
         found.push(Finding { level, code, about, message, remedy });
     };
-    // Where nobody owns the CAP, that is told.
+    // A missing owner is a finding of its own.
     if let Some((owner, false)) = &fact.owner {
         let why =
             fact.fault.as_deref().unwrap_or("it has only just become the owner, or its report has not arrived yet");

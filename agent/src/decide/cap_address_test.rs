@@ -72,7 +72,7 @@ fn last_held(clock: Skewed, steps: &[Step], lease: Duration, alive: f64, late: f
 }
 
 proptest! {
-    /// Whatever an owner does before it is killed, stopped or hangs, whoever is elected next has the address alone.
+    /// Whatever an owner does before it is killed, stopped or hangs, the next owner has the address alone.
     #[test]
     fn a_new_owner_adds_the_address_only_after_the_old_one_has_lost_it(
         steps in steps(),

@@ -1,9 +1,9 @@
 //! How many nodes have a replica, and which one becomes the next.
 //!
-//! The setting `copies` says how many nodes are to have every acknowledged byte. Where a replica has fewer, the owner
-//! has one more node copy it, chosen like the node of a new replica; where it has more, one leaves. A node that cannot
-//! go on in the holder's place (drained, its VM service or its storage out of order) is replaced where another can be
-//! found, and stays where none can: what it has is worth more than nothing.
+//! The setting `copies` says how many nodes must have every acknowledged byte. If a replica has fewer, the owner has
+//! another node copy it, chosen like the node of a new replica; if it has more, one leaves. A node that could not take
+//! over from the holder (it is drained, or its VM service or storage is faulty) is replaced if possible. Otherwise it
+//! stays, because its copy is better than none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,12 +32,12 @@ pub enum Step {
     Leave(MemberId),
 }
 
-/// What is known of the nodes when one replica is looked at.
+/// What is known of the nodes when one replica is checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Site<'a> {
     /// Every member.
     pub candidates: &'a [Candidate],
-    /// Those that are held for dead.
+    /// The members that are considered dead.
     pub down: &'a BTreeSet<MemberId>,
     /// Those that could not take over from the holder for long enough: see [`Ledger`].
     pub unfit: &'a BTreeSet<MemberId>,
@@ -86,7 +86,7 @@ pub fn next(
         !site.down.contains(&member) && seen.is_some_and(|candidate| candidate.state == NodeState::Up)
     };
     if !up(replica.holder) {
-        // Whoever holds it next is a matter of node loss, and comes out of this very set.
+        // The handling of node loss chooses the next holder, from this very set.
         return nothing(None);
     }
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
@@ -116,7 +116,7 @@ pub fn next(
     (chosen.map(Step::Copy), passed_over)
 }
 
-/// Who leaves a set that is too large: one that is not well before one that is.
+/// The node that leaves a set that is too large; an unhealthy one goes first.
 fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<MemberId> {
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     let unfit: Vec<MemberId> = others().filter(|member| site.unfit.contains(member)).collect();
@@ -125,7 +125,7 @@ fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<Mem
     from.get(at).copied()
 }
 
-/// What an owner remembers of replicas and their nodes from one look to the next.
+/// What an owner remembers of replicas and their nodes from one check to the next.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     members: BTreeMap<VmId, BTreeSet<MemberId>>,
@@ -134,7 +134,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Takes in what is committed now: who has left since the last look rests from now on.
+    /// Records the committed sets: a node that has left since the last check rests from now on.
     pub fn update<'a>(&mut self, replicas: impl IntoIterator<Item = &'a Replica>, now: Time) {
         let mut members = BTreeMap::new();
         for replica in replicas {
@@ -157,7 +157,7 @@ impl Ledger {
         self.left.keys().filter(|(left, _)| *left == vm).map(|(_, member)| *member).collect()
     }
 
-    /// Takes in how the nodes that have `replica` are, and says who has been out of order for `patience`.
+    /// Records the health of the nodes that have `replica`; returns those that have been faulty for `patience`.
     pub fn unfit(
         &mut self,
         replica: &Replica,

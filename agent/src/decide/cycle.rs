@@ -8,7 +8,7 @@ use landfall_proto::seam::Time;
 /// often meets the old connection's end, the second one meets the node.
 pub const TRIES_BEFORE_ASKING: u32 = 3;
 
-/// Tries before the CAP is asked where the last one met nobody: each of them waits for a handshake.
+/// Tries before the CAP is asked, if the last one got no answer: each of them waits for a handshake.
 pub const TRIES_WITHOUT_ANSWER: u32 = 2;
 
 /// The longest wait between two tries.
@@ -17,7 +17,7 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 /// The first wait after a failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(200);
 
-/// The pace of one sender: a cycle each interval, never two at once.
+/// The pace of one sender: a cycle each interval, never two at the same time.
 #[derive(Clone, Debug)]
 pub struct Cycle {
     interval: Duration,
@@ -26,7 +26,7 @@ pub struct Cycle {
 }
 
 impl Cycle {
-    /// A pace that begins at once.
+    /// A pace that begins immediately.
     pub fn starting(now: Time, interval: Duration) -> Self {
         Self { interval, due: now, missed: 0 }
     }
@@ -41,7 +41,7 @@ impl Cycle {
         self.missed
     }
 
-    /// Takes in that the cycle that was due has ended. A late one pushes the next to the following beat, so that cycles
+    /// Records that the cycle that was due has ended. A late one pushes the next to the following beat, so that cycles
     /// never overlap and never bunch up; each beat that went by is a missed cycle.
     pub fn ended(&mut self, now: Time) {
         let late = now.since(self.due);

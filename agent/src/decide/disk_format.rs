@@ -15,7 +15,7 @@ pub fn committed(primary: &Primary) -> Vec<KnownImage> {
     primary.formats.0.iter().filter_map(known).collect()
 }
 
-/// Whether a VM service that knew nothing of `known` has taken an image for another than it is.
+/// Whether a VM service that knew nothing of `known` has mistaken an image's format.
 pub fn is_misread(report: &VmReport, known: &[KnownImage]) -> bool {
     let is_other = |known: &KnownImage| {
         report.images.iter().any(|image| image.target == known.target && image.format != known.format)

@@ -17,7 +17,7 @@ use super::placement::{self, Candidate, NodeState, PlacementRequest};
 pub enum Tie {
     /// Nothing.
     None,
-    /// Another node is to receive it: at once where that one has it, else once it has copied it.
+    /// Another node is to receive it: immediately if that node has a copy, else after copying it.
     Hold(MemberId),
     /// Another node is to be filled with it, since there is nothing yet that could be copied.
     Fill(MemberId),
@@ -34,11 +34,11 @@ pub struct Use {
     pub promoted: bool,
     /// A test failover of it runs.
     pub tested: bool,
-    /// The disks that the VM had at this node are being taken in.
+    /// The disks that the VM had at this node are being imported.
     pub returning: bool,
 }
 
-/// What `member`, which is drained, has to do with `replica`. `down` are the members that are held for dead; `seed`
+/// What `member`, which is drained, has to do with `replica`. `down` are the members that are considered dead; `seed`
 /// decides among those that will do.
 pub fn tie(
     replica: &Replica,

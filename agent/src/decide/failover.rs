@@ -35,9 +35,9 @@ pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Optio
     }
 }
 
-/// The last content of a VM that was off and locked when its newest acknowledged point was `before`: the change set
-/// after it may have been taken earlier, the one after that cannot. From the point `off_since` on, the VM was off at each
-/// instant: that counts also if its guest has crashed or was saved, and the points are only crash-consistent.
+/// The last content of a VM that was off and locked when its newest acknowledged point was `before`. The next change
+/// set may have been taken earlier; the one after it cannot. From the point `off_since` on, the VM was off at each
+/// instant. That counts even if its guest crashed or was saved, and the points are only crash-consistent.
 pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
     let settled = point.sequence >= before.saturating_add(2);
@@ -65,8 +65,8 @@ pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     }
 }
 
-/// Why a VM that is failed over does not run, where somebody has to know: it could not be started, or has stopped. One
-/// without a command is started by somebody else, and one that is being made ready has nothing wrong with it yet.
+/// Why a failed-over VM does not run, if an operator must know: it could not start, or has stopped. Nothing is wrong
+/// with a VM that has no command, which another program starts, or that is still being prepared.
 pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
     let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
     if !expected || Step::of(&run.step) == Some(Step::Running) {

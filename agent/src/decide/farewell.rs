@@ -5,19 +5,19 @@ use landfall_proto::{Class, Code, Refusal};
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// What became of telling the other cluster.
+/// What became of notifying the other cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerNotice {
     /// It has ended its half, or has none.
     Ended,
-    /// It keeps the replica, and has a reason that does not pass by itself.
+    /// It keeps the replica, for a lasting reason.
     Kept,
-    /// It is not known to have heard: it is told again.
+    /// It may not have received the notice, which is repeated.
     Again,
 }
 
 /// With these the other cluster says that the replica is not this cluster's to end: it runs there, or another one sends
-/// it. The last one says that there is no way to tell it.
+/// it. The last one says that there is no way to notify it.
 const KEPT: [Code; 6] = [
     Code::FailedOver,
     Code::OtherPrimary,
@@ -27,7 +27,7 @@ const KEPT: [Code; 6] = [
     Code::UnknownPeer,
 ];
 
-/// What `answer` to the wish to end the replica means.
+/// What `answer` to the request to end the replica means.
 pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
     match answer {
         Ok(()) => PeerNotice::Ended,
@@ -37,7 +37,7 @@ pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
     }
 }
 
-/// What is wrong, of the VMs (by name) whose replica's cluster has not been told that they are replicated no more.
+/// The findings about VMs (by name) whose replica's cluster has not been notified that replication has ended.
 pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
     let finding = |(name, cap): &(String, Fqdn)| Finding {
         level: Level::Warning,
@@ -52,7 +52,7 @@ pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
     waiting.iter().map(finding).collect()
 }
 
-/// The stable word for a replica whose cluster has not been told that its VM is replicated no more.
+/// The code for a replica whose cluster has not been notified that replication has ended.
 pub const REPLICA_LEFT: &str = "replica_left";
 
 #[cfg(test)]

@@ -5,13 +5,13 @@
 //! lost too often is quarantined until it has been steady for a while, longer with each relapse. It keeps what it has,
 //! and it votes.
 //!
-//! An agent that sees no majority of the members, or whose own loop stood still, doubts itself: what it loses around
-//! that moment counts against nobody.
+//! An agent that sees no majority of the members, or whose own loop stalled, doubts itself: losses around that moment
+//! count against no node.
 //!
-//! Only the owner's quarantines have an effect. A quarantined node is no candidate for a new replica and is not made
-//! a voter. The CAP, a copy, a new home or a drained node's replica goes to it only where no other node will do. The
-//! owner publishes them in gossip, so that every node shows them; `node restore` is committed, so that every agent
-//! starts to count anew.
+//! Only the owner's quarantines have an effect. A quarantined node is no candidate for a new replica and is not made a
+//! voter. The CAP, a copy, a new home or a drained node's replica goes to it only if no other node will do. The owner
+//! publishes them in gossip, so that every node shows them; `node restore` is committed, so that every agent starts to
+//! count anew.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -24,25 +24,25 @@ use serde::{Deserialize, Serialize};
 use super::node_loss::SELF_DOUBT;
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// Losses within [`WINDOW`] that make a node one that flaps: one is a restart, two are one that had to be done again.
+/// Losses within [`WINDOW`] that count as flapping: one is a restart, and two are a repeated restart.
 pub const LOSSES: usize = 3;
 
-/// How long a loss counts: an operator who restarts an agent for each of some changes is done sooner, a link that is
-/// bad or a machine that reboots by itself is not.
+/// How long a loss counts. An operator's series of restarts ends sooner; a bad link or a machine that keeps rebooting
+/// does not.
 pub const WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// For how long without a break it must be seen until it is out again: longer than half of [`WINDOW`] apart nobody is
-/// lost three times in it.
+/// How long a node must be up without a break to leave quarantine. Losses that are more than half of [`WINDOW`] apart
+/// never add up to three in it.
 pub const STEADY: Duration = Duration::from_secs(5 * 60);
 
-/// The longest that it must be seen, however often it relapses: twice as long each time, and after a night's sleep out.
+/// The limit of that time, which doubles with each relapse: a steady node is out by the next morning.
 pub const STEADY_MAX: Duration = Duration::from_secs(80 * 60);
 
 /// How long after its quarantine a node may flap again for that to be a relapse.
 pub const RELAPSE_WITHIN: Duration = Duration::from_secs(6 * 3600);
 
-/// Around a moment at which this agent doubts itself, losses count for nothing; and none counts before it is so old.
-/// The members that a node loses by its own fault it loses within a few seconds.
+/// Losses within this time of a moment of self-doubt do not count, and no loss counts before it is this old. A node
+/// that is itself at fault loses the other members within a few seconds.
 const SETTLE: Duration = Duration::from_secs(5);
 
 /// Losses kept of one node: more within [`WINDOW`] change nothing.
@@ -59,7 +59,7 @@ pub struct Quarantine {
     pub until: Option<Time>,
 }
 
-/// What a look has changed.
+/// What a check has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The node is quarantined from now on.
@@ -97,7 +97,7 @@ pub struct Flapping {
 }
 
 impl Flapping {
-    /// Takes in who is `live` in this agent's sight, itself included.
+    /// Records which members this agent sees as `live`, itself included.
     pub fn update(&mut self, now: Time, me: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<Change> {
         let stood_still = self.looked.is_some_and(|before| now.since(before) >= SELF_DOUBT);
         let seen = live.values().filter(|live| **live).count();
@@ -171,7 +171,7 @@ impl Seen {
         Some(true)
     }
 
-    /// Strikes out what has not settled; how many losses that were.
+    /// Removes the losses that are too recent to count; returns their number.
     fn excuse(&mut self, now: Time) -> usize {
         let before = self.losses.len();
         self.losses.retain(|at| now.since(*at) >= SETTLE);
@@ -185,7 +185,7 @@ impl Seen {
     }
 }
 
-/// What an owner tells of a node that it holds in quarantine.
+/// What an owner reports of a quarantined node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {
     /// The node.
@@ -207,7 +207,7 @@ impl Quarantined {
     }
 }
 
-/// The stable word for a node that flaps.
+/// The code for a node that flaps.
 pub const QUARANTINED: &str = "node_quarantined";
 
 /// What is wrong, of the nodes that are quarantined.

@@ -11,7 +11,7 @@ pub enum Fate {
     Listed,
     /// It can still be applied there.
     Resend,
-    /// It describes the way from something that is not there: another one is captured.
+    /// Its base is not there, so another one is captured.
     Drop,
 }
 

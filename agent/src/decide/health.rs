@@ -1,9 +1,9 @@
-//! How a VM's replication stands and how well it is, from what is committed and what its two ends say.
+//! The state and health of a VM's replication, from the committed state and the reports of its two ends.
 //!
 //! States and the meaning of Normal, Warning and Critical are Hyper-V's (its replication page, 3.1 and 3.2): Critical
-//! where the primary cannot send, must resynchronize, or the replica is paused; Warning where the newest point is late
-//! or incomplete, more than a fifth of the cycles were missed or the average latency is high in the monitoring window,
-//! or the primary is paused. What was counted in the window outlives its cause until the window ends or statistics are
+//! if the primary cannot send, must resynchronize, or the replica is paused; Warning if the newest point is late or
+//! incomplete, more than a fifth of the cycles were missed or the average latency is high in the monitoring window, or
+//! the primary is paused. What was counted in the window outlives its cause until the window ends or statistics are
 //! reset.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use super::reason::{REPLICA_FAULT, Reasons};
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
-/// The code of a sender's fault where the other node does not answer, or the connection broke.
+/// The code of a sender's fault if the other node does not answer, or the connection broke.
 const CONNECTION_LOST: &str = "connection_lost";
 
 /// The code of a sender's fault while the other site makes a replica of the VM's old disks, as in every reversal.
@@ -93,8 +93,8 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     }
 }
 
-/// Why the sender cannot send, and how the VM stands by that; `None` where that mends itself in a moment. `receiver` is
-/// the node that receives it with its data address, as far as both are known.
+/// Why the sender cannot send, and the VM's resulting state; `None` if the fault clears in a moment. `receiver` is the
+/// receiving node with its data address, if both are known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
         code if code == Some(Code::DiskGrowing) || fault.code == RETURNING => {
@@ -103,7 +103,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
             return None;
         }
         Some(Code::PausedAtReplica) => {
-            // What goes on with it is given at the other cluster, and so is none to be pasted here.
+            // The command that resumes it runs at the other cluster, so it is not offered for pasting here.
             let remedy = format!("to continue, run `{}` there", reasons.vm("resume"));
             reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
             reasons.mended_by(Some(remedy));
@@ -138,7 +138,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
     Some(state)
 }
 
-/// How a sender that does not get through to a data port gets through.
+/// The remedy for a sender that cannot reach a data port.
 fn way_to(receiver: &str) -> String {
     format!(
         "start {receiver} if it is down; otherwise allow UDP to this address, its data port, through the firewalls of \
@@ -146,7 +146,7 @@ fn way_to(receiver: &str) -> String {
     )
 }
 
-/// The verdict over a VM that is not replicated: one that is broken is so before anybody needs it.
+/// The verdict on a VM that is not replicated: a broken one is reported before anybody needs it.
 pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     let mut reasons = Reasons::of(vm);
     if let Some(fault) = fault {
@@ -175,8 +175,8 @@ pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
     Some(Refusal::new(Class::Unreachable, REVERSAL_FAILING, message).remedy(remedy))
 }
 
-/// The verdict at the primary's side. `sender` is `None` where the sending node does not answer; `name` knows the
-/// members, and `receiver` is the node that receives the replica with its data address, where both are known.
+/// The verdict at the primary's side. `sender` is `None` if the sending node does not answer; `name` knows the members,
+/// and `receiver` is the node that receives the replica with its data address, if both are known.
 pub fn of_primary<N: Display>(
     primary: &Primary,
     sender: Option<&SenderFigures>,
@@ -256,7 +256,7 @@ fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
 /// What the nodes of a replica say of it.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaReports {
-    /// The node that receives it; `None` where that does not answer.
+    /// The node that receives it; `None` if that does not answer.
     pub holder: Option<HolderFigures>,
     /// Every other node of the in-sync set that answers.
     pub copies: Vec<(NodeName, HolderFigures)>,

@@ -26,52 +26,51 @@ const LATENCY_LEAST: Duration = Duration::from_secs(10);
 /// For how long a VM may stand still in a cycle: after a second connections and people notice.
 const STILL_MOST: Duration = Duration::from_secs(1);
 
-/// How far the clocks of two sites may be apart: a third of the shortest interval. Nothing is decided by clocks of the
-/// other site, but ages of points and event times mislead people by as much.
+/// How far the clocks of two sites may be apart: a third of the shortest interval. No decision uses the other site's
+/// clocks, but ages of points and event times mislead people by as much.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
-/// How old the newest point is, where that is too old: an hour, as the page says; at intervals shorter than twelve
-/// minutes five of them, because whoever asks for a point every 30 s has lost what he asked for long before the hour is
+/// The age of the newest point, if it is too old: an hour, as the page says, or five intervals if those are shorter
+/// than twelve minutes. An operator who asks for a point every 30 s has lost that protection long before the hour is
 /// over.
 pub fn late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {
     let age = Duration::from_millis(now.0.saturating_sub(taken_at.0));
     (age > LATE_AT_MOST.min(interval.saturating_mul(LATE_INTERVALS))).then_some(age)
 }
 
-/// How many cycles out of how many were missed in the window, where those are more than a fifth.
+/// How many cycles out of how many were missed in the window, if those are more than a fifth.
 pub fn missed(statistics: &Statistics) -> Option<(u64, u64)> {
     let due = statistics.cycles.saturating_add(statistics.missed);
     let many = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT);
     (due >= CYCLES_LEAST && many).then_some((statistics.missed, due))
 }
 
-/// The average latency of the window, where it is too high. The page's five minutes are those of its five-minute
-/// interval: here it is one interval, whichever it is, so that on average a change set is across before the next one is
-/// due.
+/// The average latency of the window, if it is too high. The page's five minutes are those of its five-minute interval:
+/// here it is one interval, whichever it is, so that on average a change set is across before the next one is due.
 pub fn slow(statistics: &Statistics, interval: Duration) -> Option<Duration> {
     let average = Duration::from_millis(average(statistics.latency_ms, statistics.cycles)?);
     (average > interval.max(LATENCY_LEAST)).then_some(average)
 }
 
-/// `total` over `count`; `None` where nothing was counted.
+/// `total` over `count`; `None` if nothing was counted.
 pub fn average(total: u64, count: u64) -> Option<u64> {
     total.checked_div(count)
 }
 
-/// For how long the VM stood still for the last change set, where its users notice that.
+/// For how long the VM stood still for the last change set, if its users would notice.
 pub fn stood_still(sender: &SenderFigures) -> Option<Duration> {
     let still = Duration::from_micros(sender.frozen_micros);
     // One that was off was kept off for as long as its disks were read.
     (still > STILL_MOST && sender.freeze.as_deref() != Some("off")).then_some(still)
 }
 
-/// How far another clock is ahead, in milliseconds, where it is too far ahead or behind.
+/// How far another clock is ahead, in milliseconds, if it is too far ahead or behind.
 pub fn skewed(ahead_ms: i64) -> Option<i64> {
     (u128::from(ahead_ms.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis()).then_some(ahead_ms)
 }
 
-/// How far the sender's clock is ahead, by a point that it has taken later than it is here now. That it is behind
-/// cannot be told by a point: one may have been on its way for long.
+/// How far the sender's clock is ahead, judged by a point from this node's future. A point cannot show that the clock
+/// is behind, because it may have been in transit for long.
 pub fn taken_ahead(taken_at: UnixMillis, now: UnixMillis) -> Option<i64> {
     skewed(i64::try_from(taken_at.0.saturating_sub(now.0)).unwrap_or(i64::MAX))
 }

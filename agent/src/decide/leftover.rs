@@ -1,9 +1,9 @@
 //! Whether the files of a replica that stayed on a node after another one took over may be removed.
 //!
-//! They are somebody's recovery points until the committed state proves that they are not needed: another node holds
-//! the replica, has acknowledged a point at a newer assignment, and this node is in no way on the way back. Where the
-//! state does not know the replica at all (it was removed, or this is another cluster's disk) nothing is proven, and
-//! the files are an operator's to remove.
+//! The files stay until the committed state proves that they are not needed: another node holds the replica and has
+//! acknowledged a point at a newer assignment, and the replica is not returning to this node. If the state does not
+//! know the replica (it was removed, or this is another cluster's disk), nothing is proven, and only an operator may
+//! remove the files.
 
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ pub struct Uses {
     pub written: bool,
 }
 
-/// What an operator may do with the files of a replica at one node.
+/// What an operator may do with a replica's files on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// They stay, for this reason.
@@ -120,7 +120,7 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
     left.iter().map(of).collect()
 }
 
-/// How files stand; `files` is `None` where they have no readable manifest, and so prove nothing.
+/// The status of files; `files` is `None` if they have no readable manifest, and so prove nothing.
 pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> Standing {
     let Some(files) = files else { return Standing::Used("its manifest cannot be read") };
     match kept_for(replica, me, files) {

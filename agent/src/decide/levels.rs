@@ -15,8 +15,8 @@ pub struct Program {
     pub level: Level,
 }
 
-/// The level to which a cluster of `now` is raised, given what each member speaks on its own connection; `None` where
-/// one of them has no connection, since it may have gone back to an older program.
+/// The level to which a cluster of `now` is raised, given what each member speaks on its own connection; `None` if one
+/// of them has no connection, since it may have gone back to an older program.
 pub fn raised(now: Level, spoken: impl IntoIterator<Item = Option<Level>>) -> Option<Level> {
     let mut lowest = Level::OWN;
     for level in spoken {
@@ -25,7 +25,7 @@ pub fn raised(now: Level, spoken: impl IntoIterator<Item = Option<Level>>) -> Op
     (lowest > now).then_some(lowest)
 }
 
-/// The members that speak less than `needed`, in words; empty where there are none.
+/// The members that speak less than `needed`, in words; empty if there are none.
 pub fn too_old(programs: &[Program], needed: Level) -> String {
     let old = programs.iter().filter(|program| program.level < needed);
     let named: Vec<String> = old

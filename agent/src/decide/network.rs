@@ -2,7 +2,7 @@
 //!
 //! Hyper-V's order: what was set for the adapter; else what a rule makes of the primary's address; else what the
 //! primary has. A VM that comes home gets back what it had there before it takes anything from the other site. Each
-//! family is decided by itself.
+//! family is decided separately.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,11 @@ pub enum Origin {
     Setting,
     /// A rule gives them; this one the first of them.
     Rule(Rule),
-    /// The VM had them here, at its home, when it left; none where it had none.
+    /// The VM had them here, at its home, when it left; none if it had none.
     Home,
-    /// The primary has them, and nothing says otherwise.
+    /// Taken from the primary; this site has no override.
     Primary,
-    /// Nobody says: the guest keeps what it has, or asks for some.
+    /// Not specified: the guest keeps its addresses, or asks a server.
     Unknown,
 }
 
@@ -41,7 +41,7 @@ pub struct Planned {
 pub struct AdapterPlan {
     /// The adapter as the primary describes it.
     pub adapter: Adapter,
-    /// What it had here, where this is the VM's home.
+    /// What it had here, if this is the VM's home.
     pub at_home: Option<Addresses>,
     /// In each family, IPv4 first.
     pub families: [(Family, Planned); 2],
@@ -69,8 +69,8 @@ impl AdapterPlan {
         })
     }
 
-    /// Whether the guest is to ask a server for an IPv4 address: it has none, and where it would have got one from, its
-    /// home or the primary, no static address of either family is known.
+    /// Whether the guest must ask a server for an IPv4 address: it has none, and its source (its home or the primary)
+    /// has no known static address of either family.
     pub fn asks(&self) -> bool {
         let known = self.at_home.as_ref().unwrap_or(&self.adapter.network);
         known.is_empty() && !self.brought_up().network.has(Family::Ipv4)
@@ -85,7 +85,7 @@ impl AdapterPlan {
 }
 
 /// What every adapter of a VM has. `set` is what was set here, by the adapter's name; `home` are the adapters as the VM
-/// had them here, where this is its home; a legacy adapter has what the primary's has, as in Hyper-V.
+/// had them here, if this is its home; a legacy adapter has what the primary's has, as in Hyper-V.
 pub fn plan(
     adapters: &[Adapter],
     set: &BTreeMap<&str, &Addresses>,
@@ -114,7 +114,7 @@ pub fn plan(
     adapters.iter().map(planned).collect()
 }
 
-/// What an adapter has in one family where nothing was given.
+/// What an adapter has in one family if nothing was given.
 fn untranslated(there: Addresses, here: Option<Addresses>) -> Planned {
     match here {
         Some(addresses) => Planned { origin: Origin::Home, addresses },
@@ -123,7 +123,7 @@ fn untranslated(there: Addresses, here: Option<Addresses>) -> Planned {
     }
 }
 
-/// What rules make of the addresses of one family at the primary; `None` where there is none for any of them.
+/// What rules make of the addresses of one family at the primary; `None` if no rule covers any of them.
 fn translated(primary: &Addresses, rules: &[Rule]) -> Option<Planned> {
     let of: Vec<(HostAddress, Option<Rule>)> =
         primary.addresses.iter().map(|address| (*address, rule_for(address, rules))).collect();
@@ -137,7 +137,7 @@ fn translated(primary: &Addresses, rules: &[Rule]) -> Option<Planned> {
         add(&mut addresses.addresses, here);
     }
     for gateway in &primary.gateways {
-        // It goes where the address goes through which it is reached.
+        // A gateway follows the rule of the address whose subnet contains it.
         let through = of.iter().find(|(address, _)| address.subnet().contains(gateway));
         let here = through.and_then(|(_, rule)| *rule).map_or(*gateway, |(_, to)| to.with_host_of(gateway));
         add(&mut addresses.gateways, here);

@@ -1,8 +1,8 @@
-//! When a silent node is held for dead. Where its replicas go then is `rehoming`'s business.
+//! When a silent node is declared down. `rehoming` decides where its replicas go.
 //!
-//! Gossip only makes the owner look. The owner asks whoever is silent for longer than a live node pauses, and up to two
-//! others to ask for it; only a node that gossip misses, that was silent for all of `node_down_after`, and that nobody
-//! reached in a row of tries, is down. An owner whose own loop stood still accuses no one.
+//! Gossip only makes the owner check. The owner probes a node that is silent for longer than a live node pauses,
+//! directly and through up to two others. A node is down only if gossip misses it, it was silent for all of
+//! `node_down_after`, and successive probes failed. An owner whose own loop stalled declares no node down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use landfall_proto::id::MemberId;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
-/// The nodes that the owner holds for dead, for whoever shows or needs it.
+/// The nodes that the owner considers dead, and since when.
 pub type DownSince = BTreeMap<MemberId, Time>;
 
 /// A pause of the owner's own loop that makes it doubt itself rather than the others. The loop runs four times a
@@ -30,7 +30,7 @@ const PROBES_FAILED: u32 = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
-    /// When the node was heard last, as far as that is known.
+    /// When the node's last message arrived, if known.
     since: Time,
     /// When it was asked last, and whether that question is still open.
     asked: Option<Time>,
@@ -47,7 +47,7 @@ impl Suspicion {
         Self { since, asked: None, open: false, failed: 0, missed: false, down: false }
     }
 
-    /// Whether only time is left to be waited for. Silence alone convicts nobody.
+    /// Whether only the timeout remains to pass. Silence alone is not enough.
     fn is_grave(&self) -> bool {
         self.missed && (self.failed >= PROBES_FAILED || planted::is(Bug::SilenceConvicts))
     }
@@ -61,9 +61,9 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Takes in which members gossip holds for live, and when those were heard last that are silent for longer than a
-    /// live node pauses; returns the ones that are to be asked now. To be called at a steady pace: a gap means that
-    /// this machine stood still.
+    /// Records which members gossip considers live, and the last messages of those that are silent for longer than a
+    /// live node pauses. Returns the members to probe now. Call it at a steady pace: a gap means that this machine
+    /// stalled.
     pub fn tick(
         &mut self,
         now: Time,
@@ -83,7 +83,7 @@ impl Watch {
             if stood_still && !entry.down && !planted::is(Bug::StandstillAccuses) {
                 *entry = Suspicion::since(now);
             } else if let Some(heard) = heard.filter(|heard| *heard > entry.since) {
-                // It has spoken in the meantime: what failed before says nothing any more.
+                // It has sent a message meanwhile, so the earlier failures no longer count.
                 *entry = Suspicion::since(heard);
             }
             entry.missed = !live;
@@ -96,14 +96,14 @@ impl Watch {
         due
     }
 
-    /// When the next node is to be held for dead unless it is heard: the next tick should not be later.
+    /// When the next node will be declared down if it stays silent. The next tick should not be later.
     pub fn next_verdict(&self, down_after: Duration) -> Option<Time> {
         let grave = self.suspicions.values().filter(|entry| entry.is_grave() && !entry.down);
         grave.map(|entry| entry.since.after(down_after)).min()
     }
 
-    /// Takes in whether anybody reached `member`, which was `asked` then. What was asked before this machine stood
-    /// still, or before the member was heard again, says nothing any more.
+    /// Records whether the probe of `member` at `asked` reached it. A probe from before this machine stalled, or before
+    /// the member's latest message, no longer counts.
     pub fn answered(&mut self, now: Time, member: MemberId, asked: Time, reached: bool) {
         let Some(entry) = self.suspicions.get_mut(&member) else { return };
         if !entry.open || entry.asked != Some(asked) {
@@ -117,7 +117,7 @@ impl Watch {
         }
     }
 
-    /// Since when `member` is held for dead.
+    /// Since when `member` is considered dead.
     pub fn down_since(&self, member: MemberId) -> Option<Time> {
         self.suspicions.get(&member).filter(|entry| entry.down).map(|entry| entry.since)
     }

@@ -21,7 +21,7 @@ const WARNINGS: [&str; 9] = [
     "certificate_expires",
     "vm_service",
 ];
-/// What does not pass, and so is not waited for.
+/// Conditions that never clear automatically, and so are reported without delay.
 const IMMEDIATE: [&str; 3] = ["point_damaged", "copy_damaged", "branched"];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -59,7 +59,7 @@ fn name(finding: &Finding) -> String {
 }
 
 impl Watcher {
-    /// Takes in whether the last notice was delivered, and what another owner has `committed` since.
+    /// Records whether the last notice was delivered, and what another owner has `committed` since.
     pub fn conclude(&mut self, delivered: bool, committed: &Notified) {
         if self.committed != *committed {
             (self.committed, self.notified) = (committed.clone(), committed.clone());
@@ -74,7 +74,7 @@ impl Watcher {
         !self.present.is_empty() || !self.notified.conditions.is_empty()
     }
 
-    /// It does not check for a while: what it sees afterwards may not have lasted.
+    /// Called when checks pause: a condition that is seen afterwards may not have lasted throughout.
     pub fn forget_sightings(&mut self) {
         self.present.clear();
         self.absent.clear();

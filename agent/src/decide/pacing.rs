@@ -2,7 +2,7 @@
 //!
 //! A cluster's limit is divided by the nodes that send, as the committed state names them: no node needs to ask another
 //! one before it sends, so that all of them together stay below it also while they cannot reach each other. The price
-//! is that what one node does not use is nobody's.
+//! is that a node's unused share is lost.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Takes the line for `bytes` at `rate` bytes a second, and says how long to wait before they are written. Whoever
-    /// takes it next waits until these have passed.
+    /// Reserves the line for `bytes` at `rate` bytes a second; returns how long to wait before writing them. The next
+    /// caller waits until these have passed.
     pub fn take(&mut self, now: Time, bytes: u64, rate: u64) -> Duration {
         let earliest = Time(now.0.saturating_sub(CATCH_UP));
         let begin = self.free_at.max(earliest);
@@ -39,7 +39,7 @@ impl Bucket {
     }
 }
 
-/// The bytes that are written at once at `rate` bytes a second.
+/// The bytes that are written in one piece at `rate` bytes a second.
 pub fn piece(rate: u64) -> usize {
     let bytes = u128::from(rate) * PIECE_TIME.as_micros() / 1_000_000;
     u64::try_from(bytes).unwrap_or(u64::MAX).clamp(PIECE_LEAST, PIECE_MOST) as usize

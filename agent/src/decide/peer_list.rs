@@ -1,7 +1,7 @@
 //! How long a peer's member list is believed.
 //!
-//! Whom that cluster has removed is known here only by its list. Past [`LIST_LIFETIME`] without hearing from it, its
-//! nodes are served nothing but the exchange of lists, with which everything else resumes by itself.
+//! Only its list shows which nodes that cluster has removed. After [`LIST_LIFETIME`] without a confirmation, its nodes
+//! are served only the exchange of lists, after which everything else resumes automatically.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub fn is_old(peer: &Peer, now: UnixMillis) -> bool {
     age(peer, now) > LIST_LIFETIME
 }
 
-/// Why the nodes of `peer` are served nothing but the exchange of lists, where that is so.
+/// Why the nodes of `peer` are served nothing but the exchange of lists, if so.
 pub fn refusal(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_old(peer, now).then(|| {
         let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);

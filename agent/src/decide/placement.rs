@@ -11,14 +11,14 @@ use rand::Rng;
 use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 
-/// How a node stands with the cluster.
+/// A node's state in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeState {
     /// Its heartbeats arrive.
     Up,
     /// They have stopped.
     Suspect,
-    /// It is held for dead.
+    /// It is considered dead.
     Down,
 }
 
@@ -48,11 +48,11 @@ pub struct Candidate {
     pub state: NodeState,
     /// Whether an administrator has drained it.
     pub drained: bool,
-    /// Why it gets nothing new, where something else is in the way.
+    /// Any other reason why this node gets no new replicas.
     pub kept_out: Option<String>,
-    /// Why it is left alone for a while, where it comes and goes.
+    /// Why it is quarantined, if it flaps.
     pub quarantine: Option<String>,
-    /// Why its VM service does not run, where it does not.
+    /// Why its VM service does not run, if it does not.
     pub vm_service_fault: Option<String>,
     /// Its storage locations.
     pub rooms: Vec<Room>,
@@ -65,11 +65,11 @@ pub struct PlacementRequest {
     pub storage: StorageName,
     /// Bytes of all disks together: what it may grow to.
     pub bytes: u64,
-    /// What of that the disks hold, where it is known.
+    /// How much of that the disks hold, if known.
     pub allocated: Option<u64>,
     /// A node that did not answer the primary, and is not tried again.
     pub except: Option<MemberId>,
-    /// Whether a quarantined node is taken where no other one will do: what is acknowledged is worth more than calm.
+    /// Whether a quarantined node is taken if no other will do: acknowledged data matters more than stability.
     pub even_quarantined: bool,
 }
 
@@ -87,7 +87,7 @@ impl PlacementRequest {
     }
 }
 
-/// What a replica's disks hold; their whole size where that is not known.
+/// What a replica's disks hold; their whole size if that is not known.
 pub(crate) fn held_bytes(replica: &Replica) -> u64 {
     let (bytes, allocated) = size(replica);
     allocated.map_or(bytes, |held| held.min(bytes))
@@ -99,8 +99,8 @@ fn size(replica: &Replica) -> (u64, Option<u64>) {
     (bytes, replica.allocated.0)
 }
 
-/// Whether a replica that takes `measured` bytes at its holder is so far from what is committed of it that a node could be
-/// chosen wrongly by that: the room that is counted is for half as much again.
+/// Whether a replica's `measured` bytes at its holder differ from the committed size enough to mislead placement, which
+/// counts room for half as much again.
 pub fn is_outdated(committed: Option<u64>, measured: u64) -> bool {
     let Some(committed) = committed else { return true };
     let margin = committed / 4 + GROWTH_BYTES / 2;
@@ -150,7 +150,7 @@ pub fn choose(
         .zip(objections)
         .filter(|(candidate, _)| Some(candidate.member) != chosen)
         .map(|(candidate, why)| {
-            // Both where there are two: what is in the way now, and what still is once that has passed.
+            // Name both reasons: the present obstacle, and the one that remains after it.
             let quarantine = candidate.quarantine.as_ref().map(|why| format!("is quarantined: it {why}"));
             let reasons: Vec<String> = why.into_iter().chain(quarantine).collect();
             let reason =

@@ -13,20 +13,19 @@ use landfall_proto::message::point::{Point, PointState};
 use super::reason::{Reasons, Verdict};
 
 /// Whether a change set that is applied now stays as a point. `since` is how long ago the last one that stays was
-/// applied; `None` where there is none. Half a cycle of `frequency` too early is as good as half a cycle too late.
+/// applied; `None` if there is none. Half a cycle of `frequency` too early is as good as half a cycle too late.
 pub fn stays(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
     since.is_none_or(|since| since + frequency.min(interval) / 2 >= interval)
 }
 
-/// How long the last point that stays counts as applied where the holder did not see it: it has the replica from
-/// another node, or was started since. The senders' clocks say what went by until the newest point, at most one
-/// interval.
+/// The assumed age of the last point that stays, if the holder did not see it applied because it got the replica from
+/// another node or has restarted. The senders' clocks give the time until the newest point, at most one interval.
 pub fn credited(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Duration {
     Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
 }
 
 /// How many seconds of a VM would be lost if it were brought up now: the age of the newest of `points`, oldest first,
-/// that can be. `None` where none can.
+/// that can be. `None` if none can.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
     Some(now.0.saturating_sub(recoverable(points)?.taken_at.0) / 1000)
 }

@@ -1,10 +1,9 @@
-//! Whose words a command is: what a member may have committed, by its own name.
+//! Which member may propose which command.
 //!
-//! Any agent takes any operator's command and a primary's question, so most of what is proposed may come from any
-//! member. What a node says of itself comes from that node only, what a replica's holder says from its holder, and what
-//! an owner decides from nobody else: a member that has gone bad can neither make itself the holder of a replica, nor
-//! the sender of another's VM, nor take the CAP. The node that carries out what an owner orders looks again: whether
-//! that one is the owner still.
+//! Any agent takes any operator's command and a primary's question, so most commands may come from any member. A node's
+//! statement about itself must come from that node, a holder's from the holder, and an owner's decision from the owner.
+//! So a bad member cannot make itself the holder of a replica or the sender of another's VM, nor take the CAP. A node
+//! that carries out an owner's order checks again that it still comes from the owner.
 
 use landfall_proto::id::{MemberId, Term, VmId};
 use landfall_proto::model::{Command, Member};
@@ -12,7 +11,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
-/// Whose a command is.
+/// Who may propose a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaker {
     /// Any member's: an operator may have given it at any agent, or a primary asked it.
@@ -23,15 +22,15 @@ pub enum Speaker {
     Owner,
     /// This member's, about itself.
     Itself(MemberId),
-    /// The node's that receives this replica.
+    /// The node that receives this replica.
     Receiver(VmId),
-    /// That node's; or this member's, about itself.
+    /// That node, or this member about itself.
     ReceiverOr(VmId, MemberId),
-    /// The node's that sends this VM.
+    /// The node that sends this VM.
     Sender(VmId),
 }
 
-/// Whose `command` is.
+/// Who may propose `command`.
 pub fn speaker(command: &Command) -> Speaker {
     match command {
         Command::Found(_)
@@ -89,8 +88,8 @@ pub fn speaker(command: &Command) -> Speaker {
     }
 }
 
-/// Whether `from` may have `command` committed, as `state` has the replicas and senders. Of a VM that is not known here
-/// apply says so.
+/// Whether `from` may have `command` committed, by the replicas and senders in `state`. An unknown VM is refused when
+/// the command is applied.
 pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
     let receives = |vm: &VmId| state.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
     let sends = |vm: &VmId| state.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
@@ -110,7 +109,7 @@ pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refu
     Err(Refusal::new(Class::Refused, "not_allowed", message).field("command"))
 }
 
-/// Refuses what is ordered under `term` where this node has applied the claim of a later one, `newest` (R1).
+/// Refuses what is ordered under `term` if this node has applied the claim of a later one, `newest` (R1).
 pub fn check_term(newest: Option<Term>, term: Term) -> Result<(), Refusal> {
     let Some(newest) = newest.filter(|newest| term < *newest && !planted::is(Bug::OldTermCarriedOut)) else {
         return Ok(());
@@ -129,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// Whose every command is, written down a second time. Whoever changes a right changes it here as well.
+    /// Who may propose each command, written down a second time. A change of a right must be made here as well.
     const TABLE: &str = "
         Found owner          Claim owner          Yield owner         Mark owner           Place owner
         Copy owner           Seed owner           RotateCa owner      Join data            Readdress itself

@@ -6,19 +6,19 @@ use landfall_proto::model::Stop;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
 
-/// What helps where a failed-over VM has ended.
+/// What helps if a failed-over VM has ended.
 pub(super) const CHECK_LOG: &str =
     "check why in the VM's own log, on the node that `landfall failover status VM` names";
 
 /// The code of what a replica's node says is wrong with it.
 pub(super) const REPLICA_FAULT: &str = "replica_fault";
 
-/// How it stands, how well it is, and why it is not better: the worst reason first.
+/// A VM's state and health, with the reasons, the worst first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// How it stands.
+    /// Its state.
     pub state: ReplicationState,
-    /// How well it is.
+    /// Its health.
     pub health: Health,
     /// Why.
     pub details: Vec<HealthDetail>,
@@ -48,24 +48,24 @@ impl Reasons {
         self.details.extend(details);
     }
 
-    /// Nobody needs to look: it says why something cannot be done now.
+    /// Needs no attention: it only says why something cannot be done now.
     pub(super) fn note(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::NotApplicable, code, message.into(), command.into());
     }
 
-    /// The reason that was found last is mended by this.
+    /// Sets the remedy of the last reason.
     pub(super) fn mended_by(&mut self, remedy: Option<String>) {
         if let Some(last) = self.details.last_mut() {
             last.remedy = remedy;
         }
     }
 
-    /// Somebody should look now.
+    /// Needs attention now.
     pub(super) fn critical(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::Critical, code, message.into(), command.into());
     }
 
-    /// Somebody should look soon.
+    /// Needs attention soon.
     pub(super) fn warning(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::Warning, code, message.into(), command.into());
     }
@@ -101,7 +101,7 @@ impl Reasons {
         self.warning("clock_skew", message, "timedatectl status");
     }
 
-    /// No point is complete; `starts_at` is when the first copy begins, where that is still to come.
+    /// No point is complete; `starts_at` is when the first copy begins, if that is still to come.
     pub(super) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
         let (code, message, remedy) = match starts_at {
             Some(at) => {
@@ -117,7 +117,7 @@ impl Reasons {
         self.mended_by(Some(remedy.to_owned()));
     }
 
-    /// The verdict where it stands as `state`.
+    /// The verdict for a VM in `state`.
     pub(super) fn verdict(mut self, state: ReplicationState) -> Verdict {
         // Stable: of the same severity the first found stays first.
         self.details.sort_by_key(|detail| std::cmp::Reverse(detail.severity));

@@ -1,4 +1,4 @@
-//! Whether one node may begin a cluster's next life, and what that gives up.
+//! Whether one node may begin a cluster's next incarnation, and what that gives up.
 
 use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};

@@ -14,7 +14,7 @@ use landfall_proto::seam::Time;
 pub struct Patience {
     /// A receiver that is alive but cannot stage for this long is replaced like a dead one.
     pub down_after: Duration,
-    /// Without another copy, a new home is filled from the primary only after this.
+    /// Delay before a replica with no surviving copy is sent again.
     pub without_copy: Duration,
 }
 
@@ -23,11 +23,11 @@ pub struct Patience {
 pub struct Nodes {
     /// Members that are up.
     pub up: BTreeSet<MemberId>,
-    /// Members held for dead, and since when.
+    /// Members considered dead, and since when.
     pub down: BTreeMap<MemberId, Time>,
     /// What has not been able to stage on members that are up.
     pub unable: BTreeMap<MemberId, Unable>,
-    /// Those that come and go: they take over where no other one has the data.
+    /// Members that flap. They take over only if no other member has the data.
     pub quarantined: BTreeSet<MemberId>,
 }
 
@@ -42,7 +42,7 @@ pub struct Unable {
 }
 
 impl Unable {
-    /// Takes in what the member says now: what it said before keeps its time, what it says no more is forgotten.
+    /// Records the member's current faults: a continuing one keeps its start time, and a vanished one is dropped.
     pub fn heard(&mut self, faults: &StagingFaults, now: Time) {
         let since = |before: Option<&Time>| before.copied().unwrap_or(now);
         self.storage = faults.storage.iter().map(|(name, _)| (name.clone(), since(self.storage.get(name)))).collect();

@@ -1,4 +1,4 @@
-//! When a node's certificate is renewed, and what time it cannot be before.
+//! When a node's certificate is renewed, and a lower bound for the time.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ fn half_life(ends_at: UnixMillis) -> UnixMillis {
     UnixMillis(ends_at.0.saturating_sub(millis(LEAF_LIFE) / 2))
 }
 
-/// Whether a certificate that is good until `ends_at` is to be renewed at `now`: from half of its life on, or where its
-/// time has not come, since a clock that was wrong has made it.
+/// Whether a certificate that expires at `ends_at` is due for renewal at `now`: from half of its life on, or if it is
+/// not valid yet because a wrong clock issued it.
 pub fn is_due(now: UnixMillis, ends_at: UnixMillis) -> bool {
     let begins_at = ends_at.0.saturating_sub(millis(LEAF_LIFE + BACKDATED));
     let renewed_at = if planted::is(Bug::CertificateRenewedLate) { ends_at } else { half_life(ends_at) };
@@ -28,9 +28,9 @@ pub fn is_over(now: UnixMillis, ends_at: UnixMillis) -> bool {
     now > ends_at
 }
 
-/// The time before which it is not, for a node whose certificate is good until `ends_at` and whose log has a command of
-/// `committed`. One bad clock of one owner must not end everybody's certificates, so that counts only up to the half of
-/// the own one's life: as long as all renew theirs in time, none of them has ended then.
+/// A lower bound for the time, for a node whose certificate expires at `ends_at` and whose log has a command from
+/// `committed`. One owner's bad clock must not expire all certificates, so `committed` counts only up to half of this
+/// certificate's life. If all nodes renew in time, no certificate has expired by then.
 pub fn floor(committed: Option<UnixMillis>, ends_at: UnixMillis) -> UnixMillis {
     let latest = if planted::is(Bug::WildClockBelieved) { UnixMillis(u64::MAX) } else { half_life(ends_at) };
     committed.unwrap_or_default().min(latest)
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(floor_of(NOW), UnixMillis(NOW));
         assert_eq!(floor(None, made(1)), UnixMillis(0));
         let wild = floor_of(NOW + 30_000 * DAY);
-        // Whoever renews in time has a certificate that was made at most half a life before this one's.
+        // A node that renews in time has a certificate that was made at most half a life before this one's.
         assert!(!is_over(wild, made(1)) && !is_over(wild, made(4)));
     }
 

@@ -1,9 +1,8 @@
 //! Why both sides of a VM are compared, and whether that waits for the cluster's window.
 //!
-//! A comparison reads both sides once and sends what differs; it removes no recovery point. What belongs to an ordinary
-//! course of things (a migration, a new home, a disk that has grown, an operator's wish) never waits. What should not
-//! have happened (a lost index, a replica of another line) waits for `auto_resync`, as in Hyper-V, where somebody looks
-//! first.
+//! A comparison reads both sides once and sends what differs; it removes no recovery point. Ordinary causes (a
+//! migration, a new home, a grown disk, an operator's request) never wait. Unexpected ones (a lost index, a replica of
+//! another history) wait for `auto_resync`, as in Hyper-V, so that an operator can check first.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
@@ -83,7 +82,7 @@ impl Because {
     }
 }
 
-/// Why a comparison is needed before the next capture; `None` where the replica is empty, so that there is nothing to
+/// Why a comparison is needed before the next capture; `None` if the replica is empty, so that there is nothing to
 /// compare with. `acknowledged` is the newest point that this sender knows to be acknowledged in this relationship,
 /// `new_home` whether what it sent last went to other nodes than the one that receives now, `listed` whether the
 /// replica lists points though it names none as the newest.
@@ -118,7 +117,7 @@ pub fn resync_due(now: UnixMillis, window: Zoned<AutoResync>) -> bool {
     match window.windows {
         AutoResync::Always => true,
         AutoResync::Never => false,
-        // Over midnight, where it ends earlier in the day than it begins.
+        // Over midnight, if it ends earlier in the day than it begins.
         AutoResync::Between(from, until) if of(from) > of(until) => minute >= of(from) || minute < of(until),
         AutoResync::Between(from, until) => (of(from)..of(until)).contains(&minute),
     }

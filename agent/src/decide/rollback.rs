@@ -1,8 +1,8 @@
 //! Whether a node still has everything that the others remember of it.
 //!
 //! A node whose data folder was put back from a copy has forgotten votes that it gave and entries that it acknowledged.
-//! Did it go on voting, a majority could elect an owner that lacks what was acknowledged, or two owners in one term. So
-//! a node that starts asks the others how far its log had come, and takes no part before that is known.
+//! If it kept voting, a majority could elect an owner that lacks what was acknowledged, or two owners in one term. So a
+//! node that starts asks the others how far its log had come, and takes no part before that is known.
 //!
 //! This has two limits. Marks are committed every three seconds: what was acknowledged since the last one is
 //! forgotten if the leader that saw it has died as well. And a folder from the time when the node was alone in its
@@ -28,7 +28,7 @@ pub struct Remembered {
     pub led: Option<LogMark>,
 }
 
-/// What a node knows that asks.
+/// What the asking node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Asking {
     /// What its disk has kept.
@@ -56,11 +56,11 @@ pub enum Verdict {
     RolledBack(LogMark),
 }
 
-/// What the answers make of the node, where a leader counts on its majority for `lease`.
+/// What the answers make of the node, if a leader counts on its majority for `lease`.
 ///
-/// One that remembers more is enough, for only what was on the node's disk is ever remembered. That nobody does counts
-/// once a majority of the voters has answered, the node itself included if it votes: every commit of an acknowledgement
-/// is with one of them. Who does not answer is waited for a little, since the owner itself knows more than what is
+/// One member that remembers more proves a rollback, because only what was on the node's disk is ever remembered. The
+/// node is whole once a majority of the voters, itself included if it votes, remembers no more: each commit of an
+/// acknowledgement is on one of them. Silent members are awaited briefly, since the owner knows more than what is
 /// committed.
 pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
     let Asking { kept, answers, .. } = asking;
@@ -89,11 +89,11 @@ pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
 pub struct Loss {
     /// What its disk has kept.
     pub kept: LogMark,
-    /// What it had once, as others remember; not known where its log is of a time when it had no others.
+    /// What it once had, as others remember; unknown if its log predates all other members.
     pub had: Option<LogMark>,
 }
 
-/// The stable word for a node that was rolled back.
+/// The code for a node that was rolled back.
 pub const ROLLED_BACK: &str = "rolled_back";
 
 /// What happened to `node`.
@@ -205,7 +205,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever is let in has at least what each that answered has seen committed, and a majority has answered.
+        /// An admitted node has at least what each that answered has seen committed, and a majority has answered.
         #[test]
         fn nobody_goes_on_who_lacks_what_was_answered(
             kept in (0u64..4, 0u64..4), answers in proptest::collection::btree_map(2u64..6, (0u64..4, 0u64..4), 0..5),

@@ -25,8 +25,8 @@ pub fn step(state: &State, now: UnixMillis) -> Step {
     if over || (members.is_empty() && peers.is_empty()) { Step::Retire } else { Step::Wait }
 }
 
-/// Refuses to begin where the new CA's key would be lost with a minority: of `issuers` nodes that host VMs `missed` did
-/// not take it.
+/// Refuses to begin if the new CA's key would be lost with a minority. Of the `issuers`, the nodes that host VMs, those
+/// in `missed` did not take it.
 pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal> {
     if 2 * missed.len() < issuers {
         return Ok(());
@@ -41,7 +41,7 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
         .remedy("start their agents; if a node is lost for good: `landfall node remove NODE`"))
 }
 
-/// Refuses to retire the old CA where most of `voters` would be shut out with it: the cluster could decide nothing any
+/// Refuses to retire the old CA if most of `voters` would be shut out with it: the cluster could decide nothing any
 /// more.
 pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Result<(), Refusal> {
     let left = voters.iter().filter(|voter| left_behind.contains(voter)).count();

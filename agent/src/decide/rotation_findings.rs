@@ -6,7 +6,7 @@ use landfall_proto::id::UnixMillis;
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// A rotation is over within seconds where everybody is there: past this it waits for somebody.
+/// A rotation takes seconds if all nodes are up. After this time it is waiting for one.
 const SOON: Duration = Duration::from_secs(60);
 
 /// A rotation that is under way.

@@ -1,4 +1,4 @@
-//! What a failed-over guest is told of its addresses: the files of a cloud-init NoCloud seed.
+//! The files of a cloud-init NoCloud seed, which give a failed-over guest its addresses.
 //!
 //! A guest applies them when their instance id is new to it, so each failover has an id of its own. A new id also makes
 //! cloud-init do what it does on a first boot; the user data keeps it from all of that which would change the guest
@@ -56,7 +56,7 @@ apt:
   preserve_sources_list: true
 ";
 
-/// Every adapter is in it, since cloud-init leaves one that is not without a configuration.
+/// Every adapter is listed, because cloud-init leaves an unlisted one unconfigured.
 fn network_config(adapters: &[AdapterPlan]) -> String {
     let mut text = "version: 2\nethernets:\n".to_owned();
     if adapters.is_empty() {
@@ -102,7 +102,7 @@ fn list<T: std::fmt::Display>(text: &mut String, indent: &str, key: &str, values
     }
 }
 
-/// The adapters' own names where Linux could have them, which older programs read them as; else made up.
+/// The adapters' own names if Linux accepts them, since older programs read them as interface names; else generated.
 fn interface_names(adapters: &[AdapterPlan]) -> Vec<String> {
     let fit = |name: &str| {
         let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');

@@ -21,7 +21,7 @@ pub struct Here {
 /// What this node should commit about its part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Claim the role; `down` says that the present sender is held for dead.
+    /// Claim the role; `down` says that the present sender is considered dead.
     Claim {
         /// Whether the present sender is down.
         down: bool,
@@ -30,7 +30,7 @@ pub enum Step {
     Release,
 }
 
-/// The next step of `me`. `here` is `None` only where a running VM service says that the VM is not here; a service that
+/// The next step of `me`. `here` is `None` only if a running VM service says that the VM is not here; a service that
 /// does not answer proves nothing, and is not asked about here. `sender_down` is the owner's judgement of the sender.
 pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bool, now: Time) -> Option<Step> {
     let rival = primary.rivals.contains(&me);
@@ -47,8 +47,8 @@ pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bo
     }
 }
 
-/// The next step of `me` where the sender is silent to it, and not held for lost by the owner, which holds a silent
-/// node for lost after `down_after`: where that takes longer, the sender lives, and the VM is on two nodes.
+/// The next step of `me` if the sender is silent to it but the owner does not consider it lost. The owner does so after
+/// `down_after`; if it takes longer, the sender is alive and the VM is on two nodes.
 pub fn overruled(primary: &Primary, me: MemberId, here: Option<Here>, down_after: Duration, now: Time) -> Option<Step> {
     let long = here.is_some_and(|here| now.since(here.since) >= down_after + CONFLICT_GRACE);
     if long { next(primary, me, here, false, now) } else { None }

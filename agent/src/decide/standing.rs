@@ -13,9 +13,9 @@ use landfall_proto::seam::Time;
 /// leader in this node's books proves nothing, since those keep a dead leader's name.
 const WITNESS_STANDS_AFTER: u32 = 3;
 
-/// Leases for which a node does not stand again once it was told of a longer log than its own: whoever has that is the
-/// only one who can be elected, perhaps a witness, and each term that is taken meanwhile makes its next try one in a
-/// term that is over. Two tries of that one fit.
+/// Leases for which a node does not stand again after it learned of a longer log. Only the node with that log, perhaps
+/// a witness, can be elected, and each new term meanwhile would make its next try obsolete. The time fits two of its
+/// tries.
 const BEHIND_WAITS: u32 = 3;
 
 /// What a node knows when it asks itself whether to stand.
@@ -59,7 +59,7 @@ pub fn is_due(hearing: &Hearing, lease: Duration) -> Option<bool> {
 pub struct Ballot {
     /// The term of the vote that the node gave last, or asked for.
     pub vote_term: u64,
-    /// Whether it was told of a longer log than its own since.
+    /// Whether it has learned of a longer log than its own since.
     pub is_behind: bool,
     /// Its place among the voters, and how many there are.
     pub place: (u32, u32),
@@ -77,7 +77,7 @@ impl Ballot {
 /// A node's wait before it stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// When it stands, where it is due then.
+    /// When it stands, if it is due then.
     pub stands_at: Time,
     /// The vote that it had given last, or asked for, when the wait began.
     vote_term: u64,
@@ -92,8 +92,8 @@ impl Wait {
     /// way to one voter, whose lease is over that much earlier than the others'. That time is divided by the voters,
     /// who have all given their last vote to that leader: each draws from the first half of its own part, so that none
     /// takes away the votes of another. A candidate that was not elected waits for half a lease to a whole one, so that
-    /// one with a longer log, which waits for the first time, is the next to stand; one that was told of a longer log
-    /// leaves the next tries to whoever has it.
+    /// one with a longer log, which waits for the first time, is the next to stand; one that has learned of a longer
+    /// log leaves the next tries to that log's node.
     pub fn next(before: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, draw: u64) -> Self {
         let Ballot { vote_term, is_behind, place: (place, places) } = ballot;
         // The draw's share of all numbers, in thousandths.
@@ -147,7 +147,7 @@ mod tests {
         for (voters, answers, due) in cases {
             assert_eq!(is_due(&hearing(voters, answers), LEASE), due, "{voters} {answers:?}");
         }
-        // Whoever does not vote does not count.
+        // Non-voters do not count.
         assert_eq!(is_due(&hearing(3, &[(8, false), (9, false)]), LEASE), None);
     }
 
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(next(4, u64::MAX), first(0));
         assert_eq!(next(5, 0).stands_at, at(11_400));
         assert!(next(5, u64::MAX).stands_at > at(12_390));
-        // Whoever has the longer log may try twice, or thrice, before a node that lacks entries takes another term.
+        // The node with the longer log may try twice, or thrice, before a node that lacks entries takes another term.
         assert_eq!(again(alone(4, true), 0), first(0));
         assert_eq!(again(alone(5, true), 0).stands_at, at(17_400));
     }

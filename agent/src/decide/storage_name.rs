@@ -14,7 +14,7 @@ use landfall_proto::id::{NodeName, StorageName};
 pub struct Host {
     /// The node.
     pub node: NodeName,
-    /// Its storage locations; `None` where it has not said.
+    /// Its storage locations; `None` if it has not reported them.
     pub storage: Option<BTreeSet<StorageName>>,
 }
 
@@ -29,7 +29,7 @@ pub struct Named {
     pub there: BTreeSet<StorageName>,
 }
 
-/// The storage locations that there are, where `name` is certainly none of them: each node has said what it has.
+/// The existing storage locations, if `name` is certainly none of them: every node has reported its own.
 pub fn absent(name: &StorageName, hosts: &[Host]) -> Option<BTreeSet<StorageName>> {
     let mut there = BTreeSet::new();
     for host in hosts {

@@ -18,13 +18,13 @@ pub struct Heir {
     pub witness: bool,
     /// Whether it is drained.
     pub drained: bool,
-    /// Whether it comes and goes.
+    /// Whether it flaps.
     pub quarantined: bool,
     /// Whether it answers.
     pub up: bool,
     /// Whether it votes.
     pub votes: bool,
-    /// How many entries of the log it lacks; `None` where nothing has been heard of it.
+    /// How many log entries it lacks; `None` if it has never answered.
     pub lag: Option<u64>,
 }
 
@@ -43,8 +43,8 @@ fn refused(code: &str, message: String, remedy: String) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Refused, code, message).field("node").remedy(remedy))
 }
 
-/// Refuses a node that cannot own the CAP now. One that comes and goes can: where there is no other it is better than
-/// an owner that cannot go on.
+/// Refuses a node that cannot own the CAP now. A flapping node can: if there is no other, it is better than an owner
+/// that cannot continue.
 pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     let node = &heir.node;
     if heir.witness {
@@ -69,8 +69,8 @@ pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     }
 }
 
-/// The one that would own it soonest: a voter before one that has yet to become one, then the one that lacks least. One
-/// that comes and goes only where there is no other.
+/// The node that would own it soonest: a voter before a learner, then the one with the least lag. A flapping node only
+/// if there is no other.
 pub fn best(heirs: &[Heir]) -> Option<&Heir> {
     let able = heirs.iter().filter(|heir| check_able(heir).is_ok());
     able.min_by_key(|heir| (heir.quarantined, !heir.votes, heir.lag, heir.member))

@@ -1,9 +1,9 @@
-//! One key, two places: whether what is heard of a key can come from one node only.
+//! Detects a key that two hosts use.
 //!
-//! A node has one address at a time. One that moves, or comes back, is heard at the new address and never again at the
-//! old one; so a key that is heard at one address, at another, and then at the first one again, or at both all the
-//! while, is in two hands. Only connections that came in to the same address of this node are compared: a node with
-//! several addresses may call each of ours from another one.
+//! A node has one address at a time. After a move or a return it sends from the new address, and never again from the
+//! old one. So two hosts have a key if it sends from one address, another, and the first again, or from both all the
+//! while. Only connections to the same local address are compared: a node with several addresses may call each of this
+//! node's addresses from a different one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +21,10 @@ pub const REMEMBERED: Duration = Duration::from_secs(120);
 /// Addresses remembered for one key: two are enough for an alarm.
 const ADDRESSES_MAX: usize = 8;
 
-/// Keys that are looked at: members and peers are fewer.
+/// The most keys that are tracked: members and peers are fewer.
 const KEYS_MAX: usize = 4096;
 
-/// A connection that something came in on since the last look.
+/// A connection that something came in on since the last check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveLink {
     /// The key at its other end.
@@ -37,7 +37,7 @@ pub struct ActiveLink {
     pub there: String,
 }
 
-/// A key in two hands.
+/// A key that two hosts use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Twin {
     /// Whose key it is.
@@ -60,7 +60,7 @@ pub struct Twins {
 }
 
 impl Twins {
-    /// Takes in what was `heard` since the last look; the alarms that are new.
+    /// Records the links that were active (`heard`) since the last check; returns the new alarms.
     pub fn check(&mut self, heard: &[ActiveLink], now: Time) -> Vec<Twin> {
         self.places.retain(|_, places| {
             places.retain(|_, place| now.since(place.last) < REMEMBERED);
@@ -106,7 +106,7 @@ impl Twins {
     }
 }
 
-/// What is wrong, and what to do: about `twins`, each as told by the node that hears it.
+/// The findings about `twins`, each with the node that reports it.
 pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
     let finding = |(heard_by, twin): &(String, Twin)| Finding {
         level: Level::Critical,
@@ -118,7 +118,7 @@ pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
     twins.iter().map(finding).collect()
 }
 
-/// The stable word for a key in two hands.
+/// The code for a key that two hosts use.
 pub const TWICE: &str = "identity_twice";
 
 fn message(heard_by: &str, addresses: &[String]) -> String {

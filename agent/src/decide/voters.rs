@@ -20,7 +20,7 @@ pub struct Group {
     pub learners: BTreeSet<MemberId>,
     /// Who has nearly all of the log.
     pub caught_up: BTreeSet<MemberId>,
-    /// Who has been held for dead for so long that another may vote instead.
+    /// The members that have been considered dead for so long that another may vote instead.
     pub gone: BTreeSet<MemberId>,
     /// Who answers, and has done so for long enough to be made a voter.
     pub steady: BTreeSet<MemberId>,

@@ -32,12 +32,12 @@ pub struct Ended {
     pub latency: Duration,
 }
 
-/// The window that `now` is in, where one begins at `start` and each lasts `interval`. Windows that do not divide a day
+/// The window that `now` is in, if one begins at `start` and each lasts `interval`. Windows that do not divide a day
 /// are counted from `start` on the first day of 1970, so that every node has the same ones.
 pub fn window(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let start = (u64::from(start.hour) * 60 + u64::from(start.minute)) * MINUTE_MS;
-    // Where the first start of 1970 is still to come, the window before it is the one.
+    // If the first start of 1970 is still to come, the window before it applies.
     let offset = start % interval;
     let from = match now.0.checked_sub(offset) {
         Some(since) => now.0 - since % interval,
@@ -52,7 +52,7 @@ pub fn begun(now: UnixMillis, window: Window) -> Statistics {
     Statistics { since: now, until: window.until, ..Statistics::default() }
 }
 
-/// What becomes of `statistics` in the window of now. `None` where they still count, or else new ones, from zero: a
+/// What becomes of `statistics` in the window of now. `None` if they still count, or else new ones, from zero: a
 /// boundary has passed since they were begun.
 pub fn next(statistics: &Statistics, window: Window) -> Option<Statistics> {
     (statistics.since < window.from).then(|| begun(window.from, window))

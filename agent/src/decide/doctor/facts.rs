@@ -1,4 +1,4 @@
-//! What the doctor looks at.
+//! The facts that `doctor` judges.
 
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
@@ -43,7 +43,7 @@ pub struct Facts {
     pub rotation: Option<RotationFact>,
     /// The CAP's own address, where it has one.
     pub cap_address: Option<CapAddressFact>,
-    /// Keys that are heard in two places, each with the node that hears it.
+    /// Keys that are in use at two addresses, each with the node that sees it.
     pub twins: Vec<(String, Twin)>,
     /// What the cluster speaks, and what each member says of its program.
     pub programs: (Level, Vec<Program>),
@@ -51,7 +51,7 @@ pub struct Facts {
     pub quarantined: Vec<(NodeName, Quarantined)>,
     /// Nodes whose logs have lost something.
     pub rolled_back: Vec<(NodeName, Loss)>,
-    /// VMs that are replicated no more, and the cluster that is still to be told so.
+    /// VMs that are replicated no more, and the cluster that is still to be notified.
     pub farewells: Vec<(String, Fqdn)>,
     /// What names a storage location that no node has.
     pub unknown_storage: Vec<Named>,
@@ -83,7 +83,7 @@ pub struct NodeFact {
     pub node: NodeName,
     /// Whether it answers.
     pub live: bool,
-    /// Why its VM service does not work, or what part of it, where that is so; and whether it works at all.
+    /// Why its VM service, or a part of it, does not work, and how severe that is.
     pub vm_service: Option<(Severity, String)>,
     /// Whether its VM service lacks settings that are committed.
     pub settings_behind: bool,
@@ -115,14 +115,14 @@ pub struct LineFact {
     pub to: String,
     /// `control` or `data`.
     pub port: &'static str,
-    /// The address, where it is known.
+    /// The address, if it is known.
     pub address: String,
-    /// The size of its packets, where one was measured; or why there is no way.
+    /// The size of its packets, if measured; or why there is no connection.
     pub outcome: Result<Option<u16>, String>,
 }
 
 impl Facts {
-    /// How many things were looked at.
+    /// How many things were checked.
     pub fn checks(&self) -> u32 {
         let rooms: usize = self.nodes.iter().map(|node| node.rooms.len()).sum();
         let count = 3
