@@ -193,8 +193,7 @@ impl Enrolment {
     }
 }
 
-/// Names the files that make `node` a member; moving them away ends the membership. VMs and replicas may lie beside
-/// them.
+/// The remedy that ends the membership of `node`. It moves only two files, since VMs and replicas may lie beside them.
 fn start_over(data_dir: &str, node: &str) -> String {
     let [aside, enrolment, key] = ["aside", ENROLMENT_FILE, KEY_FILE].map(|name| format!("{data_dir}/{name}"));
     format!(
