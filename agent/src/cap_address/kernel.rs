@@ -124,8 +124,8 @@ impl Rtnetlink {
         if routed || address.length() == Family::Ipv4.bits() { Ok(()) } else { self.route(index, address, ip) }
     }
 
-    /// Adds the route to the subnet of `address`, whose IPv4 form is `ip`. The kernel removes it with the address, since the
-    /// route names that as its source (fib_sync_down_addr in net/ipv4/fib_semantics.c).
+    /// Adds the route to the subnet of `address`, whose IPv4 form is `ip`. The kernel removes it with the address, since
+    /// the route names that as its source (fib_sync_down_addr in net/ipv4/fib_semantics.c).
     fn route(&mut self, index: u32, address: &HostAddress, ip: Ipv4Addr) -> io::Result<()> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;

@@ -6,7 +6,7 @@ use landfall_proto::id::UnixMillis;
 
 use crate::decide::points;
 
-/// After a failure, so many cycles go by without a try, but no more time than this: a freeze that fails stalls the guest too.
+/// The pause after a failure, in cycles and at most in time: a failed freeze stalls the guest too.
 const RETRY_CYCLES: u32 = 10;
 const RETRY_MOST: Duration = Duration::from_secs(300);
 

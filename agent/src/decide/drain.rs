@@ -91,8 +91,8 @@ pub fn tie(
     }
 }
 
-/// The node that has `replica` beside `member`: it receives it, has every acknowledged byte of it, and is up. Nothing of
-/// the replica is lost or stands still while `member` is off.
+/// The node that has `replica` beside `member`: it receives it, has every acknowledged byte of it, and is up. Nothing
+/// of the replica is lost or stands still while `member` is off.
 pub fn kept_by(
     replica: &Replica,
     member: MemberId,

@@ -206,8 +206,8 @@ pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<St
 }
 
 /// Bytes at the storage location `storage` of `member` that replicas other than `vm`'s may still need there: those that
-/// are being filled for the first time or after a loss, and those that are to be copied to it. Each counts as when it was
-/// placed, though part of it may be there already: the free room is a hint that is some seconds old.
+/// are being filled for the first time or after a loss, and those that are to be copied to it. Each counts as when it
+/// was placed, though part of it may be there already: the free room is a hint that is some seconds old.
 pub fn promised_bytes<'a>(
     replicas: impl IntoIterator<Item = &'a Replica>,
     vm: VmId,

@@ -54,8 +54,8 @@ pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, i
     due.into_iter().map(|(_, vm)| vm).collect()
 }
 
-/// `verdict`, with a warning if the oldest byte was read too long ago. A reading begins after one `interval`, and may take
-/// another.
+/// `verdict`, with a warning if the oldest byte was read too long ago. A reading begins after one `interval`, and may
+/// take another.
 pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: Duration, verdict: Verdict) -> Verdict {
     if !has_passed(interval.saturating_mul(2), read_at, now) {
         return verdict;

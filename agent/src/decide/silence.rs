@@ -45,8 +45,8 @@ pub fn judge(failing_since: UnixMillis, heard_ago: Option<Duration>, now: UnixMi
     }
 }
 
-/// What a failover to the point of `taken_at` loses if its site died at `silent_since`. `None` for a point that is newer
-/// than that: the two clocks differ, and the figure would be too small.
+/// What a failover to the point of `taken_at` loses if its site died at `silent_since`. `None` for a point that is
+/// newer than that: the two clocks differ, and the figure would be too small.
 pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<LossIfDied> {
     Some(LossIfDied { at: silent_since, millis: silent_since.0.checked_sub(taken_at.0)? })
 }

@@ -24,8 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long another node may take to answer: a handshake that fails at the announced address and one at the listed.
 const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(7);
 
-/// How long a node that was started waits for a leader before it announces addresses that the list has already. The list
-/// may be older than what the others have: the node may have moved twice.
+/// How long a node that was started waits for a leader before it announces addresses that the list has already. The
+/// list may be older than what the others have: the node may have moved twice.
 const LEADER_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The addresses that this node's file announces.

@@ -2,7 +2,7 @@
 //!
 //! A member whose certificate has ended, or whose CA was retired while it was off, gets a new certificate from any node
 //! that hosts VMs. It shows its key alone, and may ask for nothing else that way. So an expired certificate is never
-//! accepted anywhere, in consensus neither, though the member list identifies its node: the renewal needs no quorum, and
+//! accepted anywhere, even in consensus, though the member list identifies its node: the renewal needs no quorum, and
 //! without a node that hosts VMs no majority could elect an owner. What keeps a removed member out is that no list has
 //! its key.
 //!
