@@ -18,6 +18,7 @@ use super::image::DiskImage;
 use super::job::{Begun, Job};
 use super::off::{Off, Untouched, is_off};
 use super::scratch::CHECK_EVERY;
+use super::turns::{Turn, Turns};
 use super::virsh::{ASK, CHANGE, Failure};
 use crate::directory::HOLD_MAX;
 use crate::instant::{Asked, Instant, Mark, Note};
@@ -25,6 +26,8 @@ use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 
 /// The most instants at a time: one a VM, and one backup window has fewer.
 const INSTANTS_MAX: usize = 256;
+/// How long an instant waits for the VM's previous one: longer than a slice is held.
+const TURN_PATIENCE: Duration = Duration::from_secs(15);
 /// The most VMs of which it is remembered that they ran out of room.
 const INCIDENTS_MAX: usize = 256;
 /// For how long that is reported: over a weekend.
@@ -40,13 +43,14 @@ pub(super) struct Instants {
     open: Mutex<BTreeMap<FreezeId, Entry>>,
     incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
     untouched: Untouched,
+    turns: Turns,
 }
 
 #[derive(Debug)]
 struct Entry {
     vm: VmId,
-    /// `None` while it is being begun.
-    held: Option<Held>,
+    /// `None` while it waits for its turn or is being begun.
+    held: Option<(Held, Turn)>,
     timer: Option<AbortHandle>,
 }
 
@@ -60,7 +64,14 @@ enum Held {
 impl Instants {
     /// None yet.
     pub(super) fn new(host: Arc<Host>, catalog: Arc<Catalog>) -> Self {
-        Self { host, catalog, open: Mutex::default(), incidents: Mutex::default(), untouched: Untouched::default() }
+        Self {
+            host,
+            catalog,
+            open: Mutex::default(),
+            incidents: Mutex::default(),
+            untouched: Untouched::default(),
+            turns: Turns::default(),
+        }
     }
 
     /// Begins an instant that ends after `hold`. With `asked` its disks are read from servers; without, from the images
@@ -86,8 +97,12 @@ impl Instants {
     async fn take(self: Arc<Self>, vm: VmId, hold: Duration, asked: Option<Asked>) -> Result<Instant, Refusal> {
         let id = FreezeId(self.host.numbers.next()?);
         self.enter(id, vm)?;
-        let taken = self.read(id, vm, asked).await;
-        let (held, instant, least) = match taken {
+        let taken = async {
+            let turn = self.turns.take(vm, TURN_PATIENCE).await?;
+            let (held, instant, least) = self.read(id, vm, asked).await?;
+            Ok(((held, turn), instant, least))
+        };
+        let (held, instant, least) = match taken.await {
             Ok(taken) => taken,
             Err(refusal) => {
                 self.open.lock().remove(&id);
@@ -113,14 +128,10 @@ impl Instants {
             .remedy("no action is needed: it is tried again"))
     }
 
-    /// Enters an instant, so that a VM has one at a time.
+    /// Enters an instant before it begins, so that [`Instants::thaw_all`] ends it too.
     fn enter(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
         let mut open = self.open.lock();
-        if open.values().any(|entry| entry.vm == vm) {
-            return Err(Refusal::new(Class::Failed, "vm_frozen", format!("VM {vm} is being read already"))
-                .field("vm")
-                .remedy("wait until that has ended; it ends automatically"));
-        }
+
         if open.len() >= INSTANTS_MAX {
             let message = format!("{INSTANTS_MAX} VMs are being read, which is the limit");
             return Err(Refusal::new(Class::Failed, "too_many_freezes", message).remedy("it is tried again"));
@@ -214,7 +225,7 @@ impl Instants {
         Ok((job, instant))
     }
 
-    /// Forgets the marks of a VM. No instant begins meanwhile.
+    /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
     pub(super) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         let known = self.catalog.get(vm)?;
         let mut tops = known.images.iter().flatten().filter_map(|found| found.layers.first());
@@ -222,11 +233,13 @@ impl Instants {
             return Ok(());
         }
         let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
+        let turn = self.turns.take(vm, Duration::ZERO).await?;
         self.enter(id, vm)?;
         let forgotten = tokio::spawn(async move {
             let forgotten = super::checkpoints::forget_marks(&this.host, vm).await;
             this.open.lock().remove(&id);
             this.catalog.invalidate(vm);
+            drop(turn);
             forgotten
         });
         forgotten.await.unwrap_or(Ok(()))
@@ -271,7 +284,8 @@ impl Instants {
         futures_util::future::join_all(ids.into_iter().map(|id| self.thaw(id, None))).await;
     }
 
-    async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
+    /// The VM's next instant begins only after this.
+    async fn end(&self, (held, _turn): (Held, Turn), marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
             Held::Job(job) => job.end(&self.host, marks).await,
             Held::Off(off) => {
@@ -288,7 +302,12 @@ impl Instants {
 
     /// The VM was stopped because it could not write. Where that was for want of room for its instant, it goes on.
     pub(super) async fn unblock(self: &Arc<Self>, vm: VmId) {
-        let id = self.open.lock().iter().find(|(_, entry)| entry.vm == vm).map(|(id, _)| *id);
+        let id = {
+            let open = self.open.lock();
+            let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
+            // The one that holds the VM, rather than one that waits.
+            of_vm.min_by_key(|(_, entry)| entry.held.is_none()).map(|(id, _)| *id)
+        };
         let Some(id) = id else { return };
         self.thaw(id, None).await;
         let name = vm.to_string();

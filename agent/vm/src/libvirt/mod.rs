@@ -28,6 +28,7 @@ mod retired;
 mod scratch;
 mod service;
 mod stopping;
+mod turns;
 pub mod virsh;
 
 #[cfg(test)]

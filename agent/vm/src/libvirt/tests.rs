@@ -276,9 +276,10 @@ async fn marks(service: &Libvirt) {
 /// Somebody else's job, a second instant and an older agent.
 async fn refusals(service: &Libvirt, folder: &Path) {
     assert_eq!(service.freeze(id(), HOLD).await.unwrap_err().code, "vm_runs");
+    // Two readers at the same time, as a sender and the one that it has replaced: each has its turn.
+    let read = async || service.thaw(instant(service, None).await.id()).await.unwrap().held;
+    assert_eq!(tokio::join!(read(), read()), (true, true));
     let open = instant(service, None).await;
-    let second = service.instant(id(), HOLD, &Asked::default()).await.unwrap_err();
-    assert_eq!(second.code, "vm_frozen");
     service.thaw_all().await;
     assert!(!service.thaw(open.id()).await.unwrap().held);
     begin_by_hand(folder, "other");
