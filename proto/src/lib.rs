@@ -4,6 +4,8 @@
 
 pub mod allowance;
 pub mod alpn;
+#[doc(hidden)]
+pub mod atomic_file;
 pub mod authority;
 pub mod calls;
 pub mod certificate;

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use parking_lot::Mutex;
 
 use crate::limits;
@@ -104,7 +105,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
-    let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = atomic_file::folder_of(folder);
     make_folder(parent)?;
     match fs::create_dir(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -115,25 +116,14 @@ fn make_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Replaces `path` durably by a new file, which `before` is shown before it gets its name.
-fn replace(
-    path: &Path,
-    content: &[u8],
-    mode: u32,
-    before: impl FnOnce(&fs::Metadata) -> io::Result<()>,
-) -> io::Result<()> {
+fn replace(path: &Path, content: &[u8], mode: u32, before: impl Fn(&fs::Metadata) -> io::Result<()>) -> io::Result<()> {
     let unfinished = with_end(path, UNFINISHED);
-    // A left-over of a killed writer may have wider permissions than wanted now.
-    match fs::remove_file(&unfinished) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&unfinished)?;
-    file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    before(&file.metadata()?)?;
-    fs::rename(&unfinished, path)?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+    atomic_file::replace([path, &unfinished], content, mode, AfterPowerCut::New, |step| match step {
+        // Whatever the umask is.
+        Step::Write => fs::set_permissions(&unfinished, fs::Permissions::from_mode(mode)),
+        Step::Rename => before(&fs::metadata(&unfinished)?),
+        _ => Ok(()),
+    })
 }
 
 impl Files for DiskFiles {
@@ -287,7 +277,7 @@ mod tests {
 
     /// Overwrites or cuts the file itself, as a failing disk does.
     fn damage(path: &Path, content: &[u8]) {
-        OpenOptions::new().write(true).truncate(true).open(path).unwrap().write_all(content).unwrap();
+        fs::write(path, content).unwrap();
     }
 
     #[test]

@@ -87,12 +87,7 @@ impl Tally {
     /// Saves the counts for the agent's next start. A failure costs only statistics.
     pub async fn save(&self, folder: &Path) {
         let (kept, path) = (self.kept.lock().clone(), folder.join(FILE));
-        let saved = blocking(move || {
-            let bytes = codec::encode(&kept).unwrap_or_default();
-            let temporary = durable::temporary(&path);
-            std::fs::write(&temporary, bytes).map_err(|error| durable::fault("write", &temporary, &error))?;
-            std::fs::rename(&temporary, &path).map_err(|error| durable::fault("rename", &temporary, &error))
-        });
+        let saved = blocking(move || durable::replace_lightly(&path, &codec::encode(&kept).unwrap_or_default()));
         if let Err(refusal) = saved.await {
             tracing::debug!(%refusal, "statistics not written");
         }

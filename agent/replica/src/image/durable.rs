@@ -4,10 +4,12 @@
 //! opens the name finds the old content or the new one, whole. Every function here blocks.
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+pub use landfall_proto::atomic_file::folder_of;
+use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
@@ -136,9 +138,7 @@ pub fn remove(path: &Path) -> Result<(), Refusal> {
 
 /// Replaces a file without a sync: a power cut may leave the old content, or none.
 pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
-    let temporary = temporary(path);
-    fs::write(&temporary, bytes).map_err(|error| fault("write", &temporary, &error))?;
-    rename(&temporary, path)
+    write_beside(path, bytes, AfterPowerCut::Anything)
 }
 
 /// Lets nobody write the file, or its owner again.
@@ -147,24 +147,26 @@ pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(|error| fault("change the mode of", path, &error))
 }
 
-/// The folder that holds `path`.
-pub fn folder_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    }
+/// Replaces the content of `path` by `bytes`, durably and atomically.
+pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
+    write_beside(path, bytes, AfterPowerCut::New)
 }
 
-/// Replaces the content of `path` by `bytes`, durably and at once.
-pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
+fn write_beside(path: &Path, bytes: &[u8], leaves: AfterPowerCut) -> Result<(), Refusal> {
     let temporary = temporary(path);
-    let mut file = create(&temporary)?;
-    step_of("write", &temporary)
-        .and_then(|()| file.write_all(bytes))
-        .map_err(|error| fault("write", &temporary, &error))?;
-    sync(&file, &temporary)?;
-    rename(&temporary, path)?;
-    sync_folder(folder_of(path))
+    let mut doing = ("create", temporary.as_path());
+    let replaced = atomic_file::replace([path, &temporary], bytes, 0o666, leaves, |step| {
+        doing = match step {
+            Step::Create => ("create", &temporary),
+            Step::Write => ("write", &temporary),
+            Step::Sync => ("sync", &temporary),
+            Step::Rename => ("rename", path),
+            Step::SyncFolder => ("sync folder", folder_of(path)),
+        };
+        // Until its rename, a file that is never synced has no state that a test could tell apart.
+        if leaves == AfterPowerCut::Anything && step != Step::Rename { Ok(()) } else { step_of(doing.0, doing.1) }
+    });
+    replaced.map_err(|error| fault(doing.0, doing.1, &error))
 }
 
 #[cfg(test)]

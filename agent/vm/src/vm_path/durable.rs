@@ -1,29 +1,25 @@
 //! Files that are there whole or not at all, also after a power cut.
 
-use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::{DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use landfall_proto::atomic_file::{self, AfterPowerCut};
 
 /// Replaces `path` with `bytes`: written beside it, synced, renamed, the folder synced.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace_whole(path, bytes)?;
-    sync_folder(path.parent().unwrap_or(Path::new("/")))
+    write(path, bytes, AfterPowerCut::New)
 }
 
-/// Replaces `path` with `bytes`, whole after a power cut, but then perhaps still with what it was before: for what is
-/// written again by whoever wrote it first.
+/// Replaces `path` with `bytes`. A power cut may bring the old content back, so this is for files that are written again.
 pub(crate) fn replace_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let fresh = fresh(path);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-    file.write_all(bytes)?;
-    file.sync_data()?;
-    std::fs::rename(&fresh, path)
+    write(path, bytes, AfterPowerCut::OldOrNew)
 }
 
-fn fresh(path: &Path) -> PathBuf {
+fn write(path: &Path, bytes: &[u8], leaves: AfterPowerCut) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.with_file_name(format!(".{name}.new"))
+    atomic_file::replace([path, &path.with_file_name(format!(".{name}.new"))], bytes, 0o600, leaves, |_| Ok(()))
 }
 
 /// Makes creations, renames and removals in `folder` durable.
