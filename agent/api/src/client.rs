@@ -6,17 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::{Method, Request, Response, header};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Response};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_vm::attach::transport::{self, Connection, Event, EventStream, Fault};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
-use tokio::task::JoinHandle;
 
 use crate::server::KEEP_ALIVE;
 use crate::shapes::Failure;
@@ -98,7 +94,7 @@ impl Client {
         if !response.status().is_success() {
             return Err(Answer { bytes: self.collect(response).await? }.refusal());
         }
-        Ok(Feed { body: response.into_body(), buffer: Vec::new(), client: self.clone(), _connection: connection })
+        Ok(Feed { events: EventStream::new(response, connection, EVENT_MAX), client: self.clone() })
     }
 
     pub(crate) async fn open(
@@ -107,33 +103,25 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(Response<Incoming>, Connection), Refusal> {
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.no_agent(&error))?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.broken(&error))?;
-        let connection = Connection(tokio::spawn(async move {
-            // Its end is seen where the answer is read.
-            let _ = connection.await;
-        }));
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, "landfall")
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(body))
-            .map_err(|error| Refusal::new(Class::Usage, "no_request", error.to_string()))?;
-        let response = sender.send_request(request).await.map_err(|error| self.broken(&error))?;
-        Ok((response, connection))
+        let sent = async { transport::send(&self.socket, transport::request(method, path, body)?).await };
+        sent.await.map_err(|fault| self.failed(fault))
     }
 
     async fn collect(&self, response: Response<Incoming>) -> Result<Bytes, Refusal> {
-        let collected = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
-        collected.map(|body| body.to_bytes()).map_err(|error| {
-            if error.is::<LengthLimitError>() {
-                let message = format!("the agent's answer is longer than the limit of {ANSWER_MAX} bytes");
-                return Refusal::new(Class::Failed, "answer_too_large", message);
+        transport::collect(response, ANSWER_MAX).await.map_err(|fault| self.failed(fault))
+    }
+
+    fn failed(&self, fault: Fault) -> Refusal {
+        match fault {
+            Fault::Request(error) => Refusal::new(Class::Usage, "no_request", error.to_string()),
+            Fault::Connect(error) => self.no_agent(&error),
+            Fault::Broken(error) => self.broken(&error),
+            Fault::Silent(limit) => self.silent(limit),
+            Fault::TooLarge(limit) => {
+                let message = format!("the agent's answer is longer than the limit of {limit} bytes");
+                Refusal::new(Class::Failed, "answer_too_large", message)
             }
-            self.broken(error.as_ref())
-        })
+        }
     }
 
     fn no_agent(&self, error: &std::io::Error) -> Refusal {
@@ -152,7 +140,7 @@ impl Client {
         refusal.field("socket")
     }
 
-    fn broken(&self, error: &dyn std::error::Error) -> Refusal {
+    fn broken(&self, error: &str) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
         unreachable(format!("the connection to the agent at {socket} broke: {error}"))
             .remedy("check with `landfall cluster status` that the agent runs; the request may have been carried out")
@@ -172,16 +160,6 @@ impl Client {
 
 fn unreachable(message: String) -> Refusal {
     Refusal::new(Class::Unreachable, "unreachable", message)
-}
-
-/// The task that drives a connection; it ends when its reader is dropped.
-#[derive(Debug)]
-pub(crate) struct Connection(JoinHandle<()>);
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// What an agent answered.
@@ -234,58 +212,19 @@ impl Message {
 /// An event stream.
 #[derive(Debug)]
 pub struct Feed {
-    body: Incoming,
-    buffer: Vec<u8>,
+    events: EventStream,
     client: Client,
-    _connection: Connection,
 }
 
 impl Feed {
     /// The next event; `None` once the agent has ended the stream. A silence that no living agent keeps is an error.
     pub async fn next(&mut self) -> Result<Option<Message>, Refusal> {
-        loop {
-            if let Some(message) = take_message(&mut self.buffer) {
-                match message.event.as_str() {
-                    "error" => return Err(message.shape::<Failure>().map_or_else(|refusal| refusal, Refusal::from)),
-                    _ => return Ok(Some(message)),
-                }
+        let event = self.events.next(SILENCE).await.map_err(|fault| self.client.failed(fault))?;
+        match event.map(|Event { name, data, id }| Message { event: name, data, id }) {
+            Some(message) if message.event == "error" => {
+                Err(message.shape::<Failure>().map_or_else(|refusal| refusal, Refusal::from))
             }
-            if self.buffer.len() > EVENT_MAX {
-                let message = format!("an event is longer than the limit of {EVENT_MAX} bytes");
-                return Err(Refusal::new(Class::Failed, "answer_too_large", message));
-            }
-            let frame = tokio::time::timeout(SILENCE, self.body.frame()).await;
-            match frame.map_err(|_| self.client.silent(SILENCE))? {
-                None => return Ok(None),
-                Some(frame) => {
-                    let frame = frame.map_err(|error| self.client.broken(&error))?;
-                    self.buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
-                }
-            }
-        }
-    }
-}
-
-/// Takes the first whole event out of `buffer`, and comments before it.
-fn take_message(buffer: &mut Vec<u8>) -> Option<Message> {
-    loop {
-        let end = buffer.windows(2).position(|pair| pair == b"\n\n")? + 2;
-        let block: Vec<u8> = buffer.drain(..end).collect();
-        let block = String::from_utf8_lossy(&block);
-        let mut message = Message::default();
-        for line in block.lines() {
-            let (name, value) = line.split_once(':').unwrap_or((line, ""));
-            let value = value.strip_prefix(' ').unwrap_or(value);
-            match name {
-                "event" => value.clone_into(&mut message.event),
-                "data" => message.data.push_str(value),
-                "id" => message.id = Some(value.to_owned()),
-                // A comment (an empty name) or something newer.
-                _ => {}
-            }
-        }
-        if !message.data.is_empty() {
-            return Some(message);
+            message => Ok(message),
         }
     }
 }
@@ -314,19 +253,5 @@ mod tests {
     #[test]
     fn names_cannot_leave_their_place_in_a_route() {
         assert_eq!(route(&["vms", "a/b c?#%\u{e9}", "points"]), "/v1/vms/a%2Fb%20c%3F%23%25%C3%A9/points");
-    }
-
-    #[test]
-    fn events_are_taken_whole_and_comments_dropped() {
-        let mut buffer = b":\n\n: hello\n\nevent: change\nid: 7\ndata: {\"a\"".to_vec();
-        assert_eq!(take_message(&mut buffer), None);
-        buffer.extend_from_slice(b":1}\n\nevent: x\ndata:2\n\n");
-        let first = take_message(&mut buffer).unwrap();
-        assert_eq!(
-            (first.event.as_str(), first.data.as_str(), first.id.as_deref()),
-            ("change", "{\"a\":1}", Some("7"))
-        );
-        assert_eq!(take_message(&mut buffer).unwrap().data, "2");
-        assert!(buffer.is_empty());
     }
 }

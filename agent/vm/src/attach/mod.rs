@@ -19,6 +19,8 @@ mod socket_link;
 mod spawn;
 mod sse;
 pub mod status;
+#[doc(hidden)]
+pub mod transport;
 pub mod wire;
 
 #[cfg(test)]

@@ -1,0 +1,108 @@
+//! HTTP/1 over a unix socket: what the clients of the local API and of the VM service share. Each words its own faults.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+pub use super::sse::Event;
+use super::sse::Parser;
+
+/// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum Fault {
+    /// The request cannot be written.
+    #[error(transparent)]
+    Request(#[from] hyper::http::Error),
+    /// The socket cannot be opened.
+    #[error(transparent)]
+    Connect(io::Error),
+    /// The connection broke, or what came is malformed.
+    #[error("{0}")]
+    Broken(String),
+    /// An answer or an event is longer than so many bytes.
+    #[error("more than the limit of {0} bytes")]
+    TooLarge(usize),
+    /// Nothing came for so long.
+    #[error("no answer within {} ms", .0.as_millis())]
+    Silent(Duration),
+}
+
+impl From<hyper::Error> for Fault {
+    fn from(error: hyper::Error) -> Self {
+        Self::Broken(error.to_string())
+    }
+}
+
+/// A connection, closed when dropped.
+#[derive(Debug)]
+pub struct Connection {
+    pub(super) sender: http1::SendRequest<Full<Bytes>>,
+    driver: AbortHandle,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.driver.abort();
+    }
+}
+
+/// A request with a body of JSON, or an empty one.
+pub fn request(method: Method, route: &str, body: Bytes) -> Result<Request<Full<Bytes>>, Fault> {
+    let head = Request::builder().method(method).uri(route).header(HOST, "localhost");
+    Ok(head.header(CONTENT_TYPE, "application/json").body(Full::new(body))?)
+}
+
+/// Sends a request on a new connection, and returns as soon as the answer's head is there.
+pub async fn send(socket: &Path, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Connection), Fault> {
+    let stream = UnixStream::connect(socket).await.map_err(Fault::Connect)?;
+    let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut connection = Connection { sender, driver: tokio::spawn(driver).abort_handle() };
+    Ok((connection.sender.send_request(request).await?, connection))
+}
+
+/// The whole body of an answer, of at most `limit` bytes.
+pub async fn collect(response: Response<Incoming>, limit: usize) -> Result<Bytes, Fault> {
+    match Limited::new(response.into_body(), limit).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(Fault::TooLarge(limit)),
+        Err(error) => Err(Fault::Broken(error.to_string())),
+    }
+}
+
+/// An answer that is a stream of server-sent events.
+#[derive(Debug)]
+pub struct EventStream {
+    body: Incoming,
+    _connection: Connection,
+    parser: Parser,
+    ready: VecDeque<Event>,
+}
+
+impl EventStream {
+    /// Reads events of at most `limit` bytes each.
+    pub fn new(response: Response<Incoming>, connection: Connection, limit: usize) -> Self {
+        Self { body: response.into_body(), _connection: connection, parser: Parser::new(limit), ready: VecDeque::new() }
+    }
+
+    /// The next event; `None` once the stream has ended. Something must come within `silence`, if only a keep-alive.
+    pub async fn next(&mut self, silence: Duration) -> Result<Option<Event>, Fault> {
+        while self.ready.is_empty() {
+            let frame = timeout(silence, self.body.frame()).await.map_err(|_| Fault::Silent(silence))?;
+            let Some(frame) = frame else { break };
+            self.ready.extend(self.parser.push(&frame?.into_data().unwrap_or_default())?);
+        }
+        Ok(self.ready.pop_front())
+    }
+}
