@@ -86,6 +86,7 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     assert!(crossed < DISK_BYTES, "{crossed} bytes went home");
     let plan = r1.call(["failover", "planned", MAIL, "--dry-run"]).stdout;
     assert!(plan.contains("DHCP"), "nothing warns that the guest has an address of the other site: {plan}");
+    assert!(!plan.contains("libvirt /"), "the form in which the VM travels is no command: {plan}");
     p1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{HOME}/24")]);
     r1.cli(["failover", "planned", MAIL, "--yes", "--timeout", "3m"]);
     eventually(LONG, "the guest to answer at home", || system.ping(home, HOME));

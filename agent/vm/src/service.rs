@@ -325,7 +325,7 @@ pub struct FreezeId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FreezeMethod {
-    /// The images were copied by reference (FICLONE); the VM runs again.
+    /// The VM runs again, and the instant is kept beside it: in copies by reference (FICLONE), or by a backup job.
     Cloned,
     /// The VM stands still until thawed.
     Stopped,

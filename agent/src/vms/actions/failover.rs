@@ -24,6 +24,7 @@ use crate::vms::status::reports::if_down;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_vm::libvirt::replicas::launching::Starter;
 use landfall_vm::naming;
 
 mod effect;
@@ -211,7 +212,7 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
 async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
     let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
     prepared.plan.node = Some(name(state, replica.holder));
-    prepared.plan.command.clone_from(&replica.vm.launch.command);
+    prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
     describe(replica, request.action, &mut prepared.plan);
     let (steps, warnings) = network::steps_and_warnings(state, replica);
     prepared.plan.steps.splice(1..1, steps);

@@ -16,6 +16,7 @@ use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_vm::instant::Note;
+use landfall_vm::libvirt::replicas::launching::Starter;
 use landfall_vm::naming;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
@@ -30,7 +31,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     };
     plan.node = primary.sender.map(|member| name(state, member));
     (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
-    plan.command.clone_from(&primary.vm.launch.command);
+    plan.command = Starter::of(&primary.vm.launch.command).shown();
     plan.warnings.extend(naming::note(&primary.vm.launch));
     plan.steps = vec![
         "stop the VM and prevent its start".to_owned(),

@@ -10,6 +10,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use crate::libvirt::replicas::launching;
+use crate::libvirt::replicas::launching::Starter;
 
 /// Where programs are looked for without PATH, by execvp(3).
 const USUAL_PATH: &str = "/bin:/usr/bin";
@@ -22,10 +23,11 @@ pub(super) fn place(folder: &Path, program: &str) -> PathBuf {
 
 /// Whether `command` of the VM in `folder` can be started on `node`, where `search` is the service's PATH.
 pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: Option<&OsStr>) -> Result<(), Refusal> {
-    let Some(program) = command.first() else { return Ok(()) };
-    if launching::is_libvirt(command) {
-        return Err(launching::needs_libvirt(node));
-    }
+    let program = match Starter::of(command) {
+        Starter::Program([program, ..]) => program,
+        Starter::Libvirt => return Err(launching::needs_libvirt(node)),
+        _ => return Ok(()),
+    };
     let named = program.contains('/');
     let places: Vec<PathBuf> = match named {
         true => vec![place(folder, program)],

@@ -14,6 +14,33 @@ use super::machine_disk::TARGET;
 /// The program of such a command.
 pub const LIBVIRT: &str = "libvirt";
 
+/// What starts a VM. Between agents, and in [`Launch`], this has the form of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Starter<'a> {
+    /// Nothing is known: the VM cannot be started.
+    Unknown,
+    /// libvirt, from the VM's `machine` disk.
+    Libvirt,
+    /// This program, with its arguments.
+    Program(&'a [String]),
+}
+
+impl<'a> Starter<'a> {
+    /// Reads the form that travels.
+    pub fn of(command: &'a [String]) -> Self {
+        match command {
+            [] => Self::Unknown,
+            _ if is_libvirt(command) => Self::Libvirt,
+            _ => Self::Program(command),
+        }
+    }
+
+    /// The command that a plan shows; empty if none is run.
+    pub fn shown(self) -> Vec<String> {
+        if let Self::Program(command) = self { command.to_vec() } else { Vec::new() }
+    }
+}
+
 /// What the VM with these images is started with. A failover runs every one of them as an overlay, `machine` too.
 pub fn launch(images: impl IntoIterator<Item = (DiskTarget, String)>) -> Launch {
     let images = images.into_iter().map(|(target, path)| LaunchImage { target, path, raw: false });
@@ -48,7 +75,7 @@ pub(super) fn needs_folders(command: &[String]) -> Refusal {
 
 /// The refusal of a recovery point without the `machine` disk.
 pub(super) fn no_description(command: &[String]) -> Refusal {
-    if !is_libvirt(command) {
+    if Starter::of(command) != Starter::Libvirt {
         return needs_folders(command);
     }
     let message = format!("the recovery point has no disk {TARGET}, which describes the VM to libvirt");
@@ -67,6 +94,8 @@ mod tests {
         let images = [("vda", "/srv/web/vda.qcow2"), ("vdb", "/dev/vg/web"), ("machine", "/srv/machine/web")];
         let launch = launch(images.map(|(target, path)| (target.parse().unwrap(), path.to_owned())));
         assert!(is_libvirt(&launch.command) && launch.fits());
+        assert_eq!((Starter::of(&launch.command).shown(), Starter::of(&[])), (Vec::new(), Starter::Unknown));
+        assert_eq!(Starter::of(&["qemu".to_owned()]).shown(), ["qemu"]);
         assert_eq!(naming::note(&launch), None);
         assert!(!is_libvirt(&["/usr/bin/libvirt".to_owned()]) && !is_libvirt(&[]));
         assert_eq!(no_description(&launch.command).code, "no_description");

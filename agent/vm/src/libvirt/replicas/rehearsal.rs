@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::definition::{Derived, Layer, Wanted};
+use super::launching::Starter;
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
 use super::{Replicas, boot_disk, launching};
@@ -44,7 +45,7 @@ impl Replicas {
     /// Whether a VM with this command can run here with all that it needs. Of a replica on this node that is known for
     /// its newest recovery point; [`Replicas::notes`] then has what a failover would change.
     pub async fn can_run(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        if !command.is_empty() && !launching::is_libvirt(command) {
+        if let Starter::Program(command) = Starter::of(command) {
             return Err(launching::needs_folders(command));
         }
         let known = self.rehearsed().get(&vm).cloned();
