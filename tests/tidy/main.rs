@@ -51,6 +51,19 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
 }
 
 #[test]
+fn the_files_of_the_command_line_form_no_circle_of_imports() {
+    hold(&rules::cli_circles(&Tree::here()));
+    let with = |vm| {
+        let command = ("agent/cli/src/command.rs", "use crate::noun::Noun;");
+        let noun = ("agent/cli/src/noun/mod.rs", "mod vm;\npub struct Noun(vm::Verb);");
+        rules::cli_circles(&Tree::of([command, noun, ("agent/cli/src/noun/vm.rs", vm), ("agent/cli/src/text.rs", "")]))
+    };
+    assert_eq!(with("use crate::command::Context;").len(), 3);
+    assert_eq!(with("use super::Noun;").len(), 2);
+    assert!(with("use crate::text::Table;").is_empty());
+}
+
+#[test]
 fn no_source_file_is_longer_than_450_lines_without_its_tests() {
     hold(&rules::lengths(&Tree::here()));
     let long = "//! A file.\n".repeat(451);

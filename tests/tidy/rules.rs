@@ -1,5 +1,7 @@
 //! The rules. Each returns its breaches.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::imports::{module_of, named};
 use super::tree::{Tree, Trespass, code_lines, names, without_tests};
 
@@ -120,6 +122,36 @@ pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
         }
     }
     breaches
+}
+
+/// The files of the command line that import themselves through others.
+pub fn cli_circles(tree: &Tree) -> Vec<Trespass> {
+    const SRC: &str = "agent/cli/src/";
+    let files = tree.sources(SRC).filter(|(path, _)| !is_test(path));
+    let files: BTreeMap<Vec<&str>, (&str, &str)> = files.map(|file| (module_of(SRC, file.0), file)).collect();
+    let file_of = |path: Vec<String>| {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        (0..=path.len()).rev().find_map(|length| files.get(&path[..length])).map(|(file, _)| *file)
+    };
+    let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (module, (path, text)) in &files {
+        // A file names its own modules without `crate` or `super`.
+        let children = files.iter().filter(|(child, _)| child.split_last().is_some_and(|(_, parent)| parent == module));
+        let used = children.filter(|(child, _)| {
+            let prefix = format!("{}::", child[module.len()]);
+            code_lines(without_tests(text)).any(|(_, line)| line.contains(&prefix))
+        });
+        let others = named(module, text).into_iter().filter_map(file_of).chain(used.map(|(_, (child, _))| *child));
+        imports.insert(path, others.filter(|other| other != path).collect());
+    }
+    let in_circle = |path: &&&str| {
+        let (mut seen, mut next) = (BTreeSet::new(), Vec::from_iter(&imports[**path]));
+        while let Some(file) = next.pop() {
+            next.extend(imports[file].iter().filter(|other| seen.insert(**other)));
+        }
+        seen.contains(**path)
+    };
+    imports.keys().filter(in_circle).map(|path| Trespass::new(path, 0, "is in a circle of imports")).collect()
 }
 
 pub fn lengths(tree: &Tree) -> Vec<Trespass> {
