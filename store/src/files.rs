@@ -40,7 +40,7 @@ pub trait Files: Send + Sync + fmt::Debug {
     fn list(&self, folder: &str) -> io::Result<Vec<String>>;
 }
 
-/// Whether a file is not what somebody has asked for, but what this module needs.
+/// Whether a name is that of a temporary file or of a copy.
 fn is_own(name: &str) -> bool {
     name.ends_with(UNFINISHED) || name.ends_with(COPY)
 }
@@ -115,7 +115,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Replaces `path` durably by a new file, which `before` is shown before it gets its name.
+/// Replaces `path` durably. `before` gets the new file's metadata before the rename.
 fn replace(path: &Path, content: &[u8], mode: u32, before: impl Fn(&fs::Metadata) -> io::Result<()>) -> io::Result<()> {
     let unfinished = with_end(path, UNFINISHED);
     atomic_file::replace([path, &unfinished], content, mode, AfterPowerCut::New, |step| match step {
@@ -173,7 +173,7 @@ impl Files for DiskFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             other => other?,
         }
-        // Without its file it says nothing.
+        // A copy without its file is ignored.
         drop(fs::remove_file(copy_of(&path)));
         File::open(path.parent().unwrap_or(&self.root))?.sync_all()?;
         Ok(true)

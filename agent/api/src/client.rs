@@ -71,7 +71,7 @@ impl Client {
         self.ask(method, path, body, patience).await
     }
 
-    /// As [`Client::send`], with a body that is text already: what is above this is in the program once for each shape.
+    /// As [`Client::send`], with an encoded body. Not generic, so that it is compiled only once.
     async fn ask(&self, method: Method, path: &str, body: Bytes, patience: Patience) -> Result<Answer, Refusal> {
         let asked = async {
             let (response, _connection) = self.open(method, path, body).await?;
@@ -198,7 +198,7 @@ pub struct Message {
     pub event: String,
     /// Its JSON, one line.
     pub data: String,
-    /// What the reader has with it, to come back with; none where it has nothing whole yet.
+    /// The position from which a reader would continue; `None` if it has no complete state yet.
     pub id: Option<String>,
 }
 
@@ -217,7 +217,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// The next event; `None` once the agent has ended the stream. A silence that no living agent keeps is an error.
+    /// The next event; `None` once the agent has ended the stream. Missing keep-alives are an error.
     pub async fn next(&mut self) -> Result<Option<Message>, Refusal> {
         let event = self.events.next(SILENCE).await.map_err(|fault| self.client.failed(fault))?;
         match event.map(|Event { name, data, id }| Message { event: name, data, id }) {

@@ -40,7 +40,7 @@ pub(super) fn is_held(trouble: &Trouble) -> bool {
     }
 }
 
-/// Whether the VM cannot be read just now: another program works on it, this sender's predecessor or a seed still reads it,
+/// Whether the VM is temporarily unreadable: another program works on it, a replaced sender or a seed still reads it,
 /// or it has left this node and another node is about to send it.
 pub(super) fn is_busy(trouble: &Trouble) -> bool {
     let Trouble::Here(refusal) = trouble else { return false };

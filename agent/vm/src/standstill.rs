@@ -1,4 +1,4 @@
-//! One instant of a VM whose disks are read, and which is ended whatever becomes of the reader.
+//! One instant of a VM whose disks are read. It is ended even if its reader fails or is dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,24 +11,22 @@ use tokio::time::timeout;
 use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeId, Thawed, VmService};
 
-/// For how long a VM may stand still for a scan of its disks at least, however small they are.
+/// The shortest hold of a VM for a scan of its disks.
 const FREEZE_HOLD_LEAST: Duration = Duration::from_secs(5);
 
-/// And at most: who has larger disks on a file system without reflinks must stop the VM to replicate it.
+/// The longest hold. Without reflinks, a VM with larger disks must be stopped to be replicated.
 const FREEZE_HOLD_MOST: Duration = Duration::from_secs(15 * 60);
 
 /// The slowest reading that a VM is held for: a worn hard disk.
 const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
-/// For how long a VM is held where only a part of its disks is read. Whoever else wants it, a migration say, waits for that,
-/// and gives up after 30 s.
+/// The hold of a VM if only a part of its disks is read. A migration waits for it, and gives up after 30 s.
 const SLICE: Duration = Duration::from_secs(10);
 
 /// How long the VM service may take to freeze or thaw: a guest's agent that hangs is waited for twice, 20 s each.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A freeze that is thawed whatever happens: also where the capture is given up half-way, so that no VM stands still
-/// for a sender that is gone.
+/// A freeze that is thawed when it is dropped, so that no VM stands still for a sender that is gone.
 pub struct Standstill {
     service: Arc<dyn VmService>,
     freeze: Option<FreezeId>,
@@ -64,7 +62,7 @@ impl Standstill {
         to_its_end("freeze", begin).await
     }
 
-    /// Ends it; refused where it did not hold until now, so that what was read is no instant.
+    /// Ends it. Refused if it did not hold until now: the data that was read is then inconsistent.
     pub async fn end(self) -> Result<Thawed, Refusal> {
         self.end_with(None).await
     }
@@ -112,8 +110,8 @@ fn hold_for(disks: &[DiskSpec]) -> Duration {
     (FREEZE_HOLD_LEAST + Duration::from_secs(bytes / FREEZE_BYTES_PER_SECOND)).min(FREEZE_HOLD_MOST)
 }
 
-/// What a call of the VM service gives. It goes on to its end in a task of its own, whoever waits for it: the service
-/// does in any case what it was asked for, and a freeze whose number nobody has heard cannot be thawed.
+/// Runs a call of the VM service in a task of its own, so that it completes even if the caller is dropped. The service
+/// freezes the VM in any case, and a freeze cannot be thawed without its number.
 async fn to_its_end<T: Send + 'static>(
     verb: &str,
     call: impl Future<Output = Result<T, Refusal>> + Send + 'static,

@@ -18,12 +18,12 @@ use super::wire::{BODY_MAX, EVENT_MAX, ErrorBody};
 /// Connections that are kept while nothing is asked: the regular report, and what comes between two of them.
 const KEPT_MAX: usize = 2;
 
-/// Who listens at the other end, and how its silence is reported. Clones share the connections that are kept.
+/// The server at the other end, and how its silence is reported. Clones share the connections that are kept.
 #[derive(Clone, Debug)]
 pub(super) struct Socket {
     /// The socket.
     pub path: PathBuf,
-    /// The code of a refusal where nobody answers.
+    /// The code of a refusal if nobody answers.
     pub code: &'static str,
     /// Its name in messages.
     pub who: &'static str,

@@ -1,4 +1,4 @@
-//! The instants that are open: one a VM, each ended by the agent, or automatically when its time or the room is up.
+//! The open instants, one per VM. The agent ends each one; it also ends when its time or the scratch space runs out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::directory::HOLD_MAX;
 use crate::instant::{Asked, Instant, Mark, Note};
 use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 
-/// The most instants at a time: one a VM, and one backup window has fewer.
+/// The most instants at a time: open ones and those that wait. A backup window has fewer.
 const INSTANTS_MAX: usize = 256;
 /// How long an instant waits for the VM's previous one: longer than a slice is held.
 const TURN_PATIENCE: Duration = Duration::from_secs(15);
-/// The most VMs of which it is remembered that they ran out of room.
+/// The most VMs for which a lack of scratch space is recorded.
 const INCIDENTS_MAX: usize = 256;
 /// For how long that is reported: over a weekend.
 const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
@@ -75,7 +75,7 @@ impl Instants {
     }
 
     /// Begins an instant that ends after `hold`. With `asked` its disks are read from servers; without, from the images
-    /// of a VM that is off. It goes on where nobody waits for it any more: what has begun must be known, to be ended.
+    /// of a VM that is off. It continues if the caller gives up, because a begun job must be recorded to be ended.
     pub(super) async fn begin(
         self: &Arc<Self>,
         vm: VmId,
@@ -140,7 +140,7 @@ impl Instants {
         Ok(())
     }
 
-    /// Begins to read the VM. Gives, too, the room at which that has to end.
+    /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
     async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
         let host = &*self.host;
         let mut known = self.catalog.get(vm)?;
@@ -267,7 +267,7 @@ impl Instants {
         }
     }
 
-    /// Ends an instant, and keeps it under a mark where one is given. One that is not known any more has not held.
+    /// Ends an instant, and keeps it under a mark if one is given. An unknown instant has not held.
     pub(super) async fn thaw(self: &Arc<Self>, id: FreezeId, marks: Option<(Mark, Option<Mark>)>) -> Thawed {
         let entry = self.open.lock().remove(&id);
         let (this, mut held) = (self.clone(), false);
@@ -300,7 +300,7 @@ impl Instants {
         self.open.lock().is_empty()
     }
 
-    /// The VM was stopped because it could not write. Where that was for want of room for its instant, it goes on.
+    /// Resumes a VM that QEMU has paused because its instant has used up the scratch space.
     pub(super) async fn unblock(self: &Arc<Self>, vm: VmId) {
         let id = {
             let open = self.open.lock();
@@ -336,7 +336,7 @@ impl Instants {
         }
     }
 
-    /// What has happened to VMs while they were read.
+    /// The VMs that were paused while they were read.
     pub(super) fn incidents(&self) -> Vec<Note> {
         let mut incidents = self.incidents.lock();
         incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
