@@ -1,5 +1,5 @@
-//! The whole story, as the first command of the README tells it: `landfall demo` checks each of its steps itself, so that
-//! its exit code is the verdict. What is looked at here is what it leaves behind.
+//! `landfall demo` checks each of its steps itself, so its exit code is the verdict. This test also checks that it leaves
+//! nothing behind.
 
 use std::process::Command;
 use std::time::Instant;
@@ -23,14 +23,14 @@ fn the_demo_holds_and_leaves_nothing_behind() {
         .env("TMPDIR", folder.path())
         .output()
         .unwrap();
-    let (told, failed) = (String::from_utf8_lossy(&demo.stdout), String::from_utf8_lossy(&demo.stderr));
-    assert!(demo.status.success(), "{told}\n{failed}");
+    let (printed, failed) = (String::from_utf8_lossy(&demo.stdout), String::from_utf8_lossy(&demo.stderr));
+    assert!(demo.status.success(), "{printed}\n{failed}");
     println!("the demo took {:.1} s", begun.elapsed().as_secs_f64());
-    let steps = (0..).take_while(|step| told.contains(&format!("\n{step}. "))).count();
-    assert_eq!(steps, STEPS, "as many steps are told:\n{told}");
+    let steps = (0..).take_while(|step| printed.contains(&format!("\n{step}. "))).count();
+    assert_eq!(steps, STEPS, "the number of steps:\n{printed}");
     // Wherever the lines of a narrow page end.
-    let words: Vec<&str> = told.split_whitespace().collect();
-    assert!(words.join(" ").contains("nothing was sent again"), "the second copy is not told of:\n{told}");
+    let words: Vec<&str> = printed.split_whitespace().collect();
+    assert!(words.join(" ").contains("nothing was sent again"), "the second copy is not mentioned:\n{printed}");
     let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().flatten().map(|entry| entry.path()).collect();
     assert!(left.is_empty(), "files are left: {left:?}");
     let running = started_in(&folder.path().to_string_lossy());

@@ -23,7 +23,7 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// Those that the options ask for.
+    /// The scale for these options.
     pub fn of(asked: &Demo) -> Self {
         let disk = asked.disk.clone();
         if asked.web {

@@ -124,7 +124,7 @@ fn copied(own: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> 
     Ok((name, format!("a copy of {}", own.display())))
 }
 
-/// Makes an image: a file system with files where mke2fs is installed, else a pattern.
+/// Makes an image: a file system with files if mke2fs is installed, else a pattern.
 fn made(folder: &Path, bytes: u64) -> Result<String, Refusal> {
     let image = folder.join("vda.raw");
     let files = folder.with_file_name(".files");
@@ -214,7 +214,7 @@ pub fn disk_digest(image: &Image) -> Result<[u8; 32], Refusal> {
     Ok(*hasher.finalize().as_bytes())
 }
 
-/// Whether `qemu-img` finds the same disk in a qcow2 file and in a VM's image; `None` where it is not installed.
+/// Whether `qemu-img` finds the same disk in a qcow2 file and in a VM's image; `None` if it is not installed.
 pub fn qemu_img_compare(qcow2: &Path, image: &Image) -> Result<Option<()>, Refusal> {
     let mut compare = Command::new("qemu-img");
     // Shared: the agent that receives the replica has it open.

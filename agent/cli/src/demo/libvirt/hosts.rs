@@ -25,7 +25,7 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("nsenter", "util-linux"),
 ];
 
-/// Refused with what this machine lacks for them.
+/// Checks that this machine can run hosts; the refusal names what it lacks.
 pub fn check_machine() -> Result<(), Refusal> {
     let lacks = |message: String| Refusal::new(Class::Failed, "demo_needs", message);
     let is_root = rustix::process::geteuid().is_root();
@@ -58,7 +58,7 @@ pub async fn run(words: &[&str]) -> Result<String, Refusal> {
     }
 }
 
-/// The hosts. Everything that runs on them ends with this, or with the process.
+/// The hosts. Their processes end when this is dropped or the demo dies.
 #[derive(Debug)]
 pub struct Hosts {
     folder: PathBuf,
@@ -142,7 +142,7 @@ fn spawn(command: &mut Command, folder: &Path) -> Result<Child, Refusal> {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        // This closes its input, on which it clears up.
+        // This closes its input, which makes it clean up.
         _ = self.warden.wait();
     }
 }

@@ -27,7 +27,7 @@ const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
 /// How long anything may take with an emulated guest on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
-/// What this demo has besides its nodes.
+/// The hosts and the guest of this demo.
 #[derive(Debug)]
 pub struct Lab {
     hosts: Hosts,
@@ -40,7 +40,7 @@ pub struct Lab {
 pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
     hosts::check_machine()?;
     let (output, mut nodes) = (Output::open(), Nodes::none()?);
-    // libvirt waits until a QEMU that it has ended is reaped, which init does and this process would not.
+    // libvirt waits until a killed QEMU is reaped. Init reaps it; this process would not.
     _ = rustix::process::set_child_subreaper(None);
     let (guest, workload) = Guest::create(nodes.folder().join("guest")).await?;
     let hosts = Hosts::create(nodes.folder().join("hosts"), &HOSTS).await?;

@@ -73,7 +73,7 @@ async fn report(scenario: &Scenario) -> Result<VmReport, Refusal> {
 async fn still(scenario: &Scenario, node: &str, guest: &Guest) -> Result<PointStatus, Refusal> {
     until("recovery points of the stopped VM", STANDS_WITHIN, async || {
         let moving: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
-        // A freeze that started before may have continued it when it ended.
+        // An earlier freeze may have continued the VM when it ended.
         moving.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
         let listed = scenario.listed(node).await?;
         let newest = listed.last().cloned().ok_or("none is listed")?;

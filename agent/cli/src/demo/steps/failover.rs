@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ use landfall_api::shapes::vm::{VmDetail, VmRole};
 const HOST: &str = "p4";
 const ASKED: &str = "p1";
 /// How long a cluster may take to detect the other one's branch.
-const HEARD_WITHIN: Duration = Duration::from_secs(30);
+const DETECTED_WITHIN: Duration = Duration::from_secs(30);
 /// How long the first point after a reversal may take.
 const POINTS_WITHIN: Duration = Duration::from_secs(60);
 /// The network settings of the VM at the other site.
@@ -29,7 +30,7 @@ const WAIT: &str = "80s";
 /// A test failover, during which replication continues.
 pub async fn test(scenario: &Scenario) -> Result<(), Refusal> {
     let begun: FailoverStatus = scenario.run("r1", &["failover", "test", WORKLOAD, "--timeout", WAIT]).await?;
-    check(begun.step == "running" && begun.test, || format!("the test is {}", begun.step))?;
+    check(begun.step == Step::Running.word() && begun.test, || format!("the test is {}", begun.step))?;
     let point = begun.point.unwrap_or_default();
     scenario
         .output
@@ -51,7 +52,7 @@ pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Value = scenario.run("r1", &["failover", "unplanned", WORKLOAD, "--dry-run"]).await?;
     let words = ["failover", "unplanned", WORKLOAD, "--name", WORKLOAD, "--timeout", WAIT];
     let begun: FailoverStatus = scenario.run("r1", &words).await?;
-    check(begun.step == "running" && !begun.right_to_run, || format!("the failover is {}", begun.step))?;
+    check(begun.step == Step::Running.word() && !begun.right_to_run, || format!("the failover is {}", begun.step))?;
     let node = begun.node.map_or_else(|| "?".to_owned(), |node| node.to_string());
     scenario.output.result(&format!(
         "the VM runs on {node} from point {}; the last {} s are lost",
@@ -69,7 +70,7 @@ pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
     let node = scenario.nodes.at(HOST)?;
     node.start()?;
     node.answers().await?;
-    let step = at_step(scenario, ASKED, "branched", HEARD_WITHIN).await?;
+    let step = at_step(scenario, ASKED, Step::Branched, DETECTED_WITHIN).await?;
     let health = scenario.show(ASKED).await?.status.health_reasons.first().cloned().unwrap_or_default();
     scenario.output.result(&format!("{ASKED} reports: {}; {health}", step.step));
     let words = ["failover", "resolve", WORKLOAD, "--keep", "there", "--yes", "--timeout", WAIT];
@@ -88,7 +89,7 @@ pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.result(&format!("reversed: {} of {} were sent", bytes(there), bytes(disks)));
     check(there < disks / 4, || format!("{there} bytes were sent, a quarter of the disks or more"))?;
     let _: FailoverStatus = scenario.run("r1", &["failover", "planned", WORKLOAD, "--yes", "--timeout", WAIT]).await?;
-    let home = at_step(scenario, ASKED, "running", POINTS_WITHIN).await?;
+    let home = at_step(scenario, ASKED, Step::Running, POINTS_WITHIN).await?;
     check(home.right_to_run, || "the primary's cluster does not have the right to run the VM".to_owned())?;
     scenario.output.result("the VM runs in its first cluster again, and no data was lost");
     let node = home.node.map_or_else(|| "?".to_owned(), |node| node.to_string());
@@ -103,10 +104,10 @@ pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
     check(back < disks / 4, || format!("{back} bytes were sent, a quarter of the disks or more"))
 }
 
-async fn at_step(scenario: &Scenario, node: &str, step: &str, limit: Duration) -> Result<FailoverStatus, Refusal> {
-    until(&format!("{step} at {node}"), limit, async || {
+async fn at_step(scenario: &Scenario, node: &str, step: Step, limit: Duration) -> Result<FailoverStatus, Refusal> {
+    until(&format!("{} at {node}", step.word()), limit, async || {
         let status: FailoverStatus = scenario.quietly(node, &["failover", "status", WORKLOAD]).await?;
-        if status.step == step { Ok(status) } else { Err(status.step.into()) }
+        if status.step == step.word() { Ok(status) } else { Err(status.step.into()) }
     })
     .await
 }

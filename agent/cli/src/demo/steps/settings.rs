@@ -58,7 +58,7 @@ async fn settled(scenario: &Scenario) -> Result<Revision, Refusal> {
     .await
 }
 
-/// Changes the setting; what the VM service that runs has written.
+/// Changes the setting, and returns what the running VM service has written.
 async fn while_away(scenario: &Scenario, before: Revision) -> Result<SettingsView, Refusal> {
     let began = Instant::now();
     let change = format!("{KEY}={VALUE}");
