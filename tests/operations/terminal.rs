@@ -6,8 +6,7 @@ use std::process::{Child, Command, Stdio};
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, authorize, enable, goes_on, guests, is, paired, quick, replicated,
-    runs, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, goes_on, guests, is, paired, quick, replicated, runs, workload,
 };
 
 fn terminal(node: &Node, line: &str) -> Child {
@@ -39,16 +38,34 @@ fn shows(node: &Node, line: &str) -> String {
     typed(node, line, "", "")
 }
 
+/// `shown`, as an error unless it has all `parts`, wherever its lines end.
+fn has(shown: String, parts: &[&str]) -> Result<String, String> {
+    let flat = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    if parts.iter().all(|part| flat.contains(part)) { Ok(shown) } else { Err(shown) }
+}
+
+/// The command with `words` that `shown` names.
+fn named(shown: &str, words: &str) -> String {
+    let mut commands = shown.split('`').filter_map(|part| part.strip_prefix("landfall "));
+    let command = commands.find(|line| line.contains(words) && line.contains(WORK));
+    command.unwrap_or_else(|| panic!("no `{words}` in: {shown}")).to_owned()
+}
+
 #[test]
 fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
     let vm = workload("");
     let (r, p, _) = paired(&["r1"], &vm);
     let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
-    let waited = typed(p1, &format!("vm enable {WORK} --to {R_CAP} --limit 2 --wait"), " left", "\x03");
+    let waited = typed(p1, &format!("vm enable {WORK} --to cluster-r --limit 2 --wait"), " left", "\x03");
     assert!(waited.contains("first copy: ") && waited.contains("the agent goes on"));
     assert!(shows(p1, "vm list").contains("/s, about"));
     p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
     goes_on(r1);
+    assert!(shows(p1, &format!("vm set {WORK} --recovery-points 2")).lines().count() <= 2);
+    eventually(LONG, "a rate", || has(shows(p1, &format!("vm show {WORK}")), &["bit/s on average"]));
+    let tested = shows(r1, &format!("failover test {WORK} --wait"));
+    eventually(LONG, "the test VM", || has(shows(r1, "status"), &["1 received, 0 not replicated, 1 on test"]));
+    assert!(shows(r1, &(named(&tested, "--stop") + " --wait")).contains("has ended"));
 
     for line in
         ["node list", "peer list", "cluster status", "storage list", "settings history", "cluster upgrade --check"]
@@ -81,8 +98,7 @@ fn at_night_every_message_names_the_command_and_its_site() {
     let all_name_it = |node: &Node, wrong: &[&str]| {
         for line in ["vm list", "vm show VM", "doctor", "status"].iter().chain(wrong) {
             eventually(LONG, line, || {
-                let shown = shows(node, &line.replace("VM", WORK));
-                shown.contains(&format!("`landfall {command}`")) && shown.contains(&format!("({R_CAP})"))
+                has(shows(node, &line.replace("VM", WORK)), &[&format!("`landfall {command}`"), &format!("({R_CAP})")])
             });
         }
     };
@@ -99,33 +115,34 @@ fn at_night_every_message_names_the_command_and_its_site() {
 fn each_step_of_the_way_home_names_the_next_one() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
-    let named = |shown: &str, verb: &str| {
-        let command = shown
-            .split('`')
-            .find_map(|part| part.strip_prefix("landfall ").filter(|line| line.contains(verb) && line.contains(WORK)));
-        command.unwrap_or_else(|| panic!("no `{verb}` in: {shown}")).to_owned()
-    };
+    shows(p1, "settings set replication_enabled=true");
+    assert!(shows(p1, "authorization add Cluster-R").starts_with(R_CAP));
     let confirmed = |node: &Node, line: &str| typed(node, line, "): ", &format!("{WORK}\n"));
+    let advised = |node: &Node, line: &str, words: &str| {
+        named(&eventually(LONG, words, || has(shows(node, line), &[words])), words)
+    };
 
     // Only the agent is lost: the old copy runs on, and somebody has to choose.
     p1.kill_agent();
     let started = confirmed(r1, &format!("failover unplanned {WORK} --wait"));
     assert!(shows(r1, "status").contains("0 received, 0 not replicated, 1 failed over"));
-    let completed = shows(r1, &named(&started, "complete"));
+    has(shows(r1, &named(&started, "complete")), &["is final", "does not answer"]).unwrap();
     p1.start();
     p1.wait_ready();
     at_step(p1, "branched");
-    let resolved = confirmed(p1, &named(&shows(p1, "status"), "--keep there"));
-    assert_eq!(named(&resolved, "reverse"), named(&completed, "reverse"));
-    assert!(shows(r1, &named(&completed, "reverse")).contains("is protected again once"));
+    advised(r1, "status", "--keep here");
+    let resolved = confirmed(p1, &advised(p1, "status", "--keep there"));
+    has(resolved, &["The other site keeps", &format!("the other site ({R_CAP})")]).unwrap();
+    has(shows(p1, "status"), &["0 sent"]).unwrap();
+    let reversed = shows(r1, &advised(r1, &format!("failover status {WORK}"), "failover reverse"));
+    assert!(reversed.contains("is protected again"));
     is(p1, "replica");
     goes_on(p1);
 
-    let left = confirmed(r1, &format!("failover planned {WORK} --wait"));
+    let left = confirmed(r1, &named(&reversed, "planned"));
     assert!(left.contains(&format!("({P_CAP})")));
     at_step(p1, "running");
-    assert_eq!(named(&shows(p1, "vm list"), "reverse"), named(&left, "reverse"));
+    assert_eq!(advised(p1, "vm list", "failover reverse"), named(&left, "reverse"));
     shows(p1, &named(&left, "reverse"));
     is(p1, "primary");
     assert_eq!((guests(p1), guests(r1)), (1, 0));

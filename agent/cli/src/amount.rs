@@ -1,11 +1,12 @@
-//! Durations and bytes as people write and read them.
+//! Durations, bytes and folders as people write and read them.
 
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
+use landfall_proto::{Class, Refusal};
 
 use landfall_api::shapes::vm::CopyProgress;
 use landfall_api::shapes::{Utc, WaitSeconds};
@@ -34,24 +35,46 @@ pub(super) fn timeout(text: &str) -> Result<WaitSeconds, Refusal> {
         .map_err(|_| Refusal::invalid("timeout", text, "wait from 1s to 7d"))
 }
 
-/// `--wait` and `--timeout`.
+pub(super) const MINUTE: u64 = 60;
+pub(super) const HOUR: u64 = 3600;
+
+/// `--wait` and `--timeout`, with the default timeout in seconds.
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Waiting {
-    /// Waits until the change has taken full effect, not only until it is committed. Default: off. Example: --wait
+pub(super) struct Waiting<const DEFAULT: u64> {
+    /// Waits until the work is done. Default: returns once it has begun.
     #[arg(long)]
     wait: bool,
-    /// How long to wait at most (s, m, h, d); implies --wait. Default: 1m; for `vm move` 15m, for `vm enable` and
-    /// `node drain` 1h. Example:
-    /// --timeout 10m
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
+    #[arg(help = format!("Like --wait, but at most this long (s, m, h, d). Default: {}", whole_units(DEFAULT)))]
     timeout: Option<WaitSeconds>,
 }
 
-impl Waiting {
-    /// The wait that was asked for; `default_seconds` where no time was given.
-    pub(super) fn or(self, default_seconds: u64) -> Option<WaitSeconds> {
-        self.timeout.or_else(|| if self.wait { WaitSeconds::try_from(default_seconds).ok() } else { None })
+impl<const DEFAULT: u64> Waiting<DEFAULT> {
+    /// How long to wait, if at all.
+    pub(super) fn limit(self) -> Option<WaitSeconds> {
+        self.or(DEFAULT)
     }
+
+    /// The same with another default.
+    pub(super) fn or(self, default_seconds: u64) -> Option<WaitSeconds> {
+        self.timeout.or_else(|| WaitSeconds::try_from(default_seconds).ok().filter(|_| self.wait))
+    }
+}
+
+/// Seconds as [`duration`] reads them: 30s, 5m, 1h.
+pub(super) fn whole_units(count: u64) -> String {
+    match (count % HOUR, count % MINUTE) {
+        (0, _) => format!("{}h", count / HOUR),
+        (_, 0) => format!("{}m", count / MINUTE),
+        _ => format!("{count}s"),
+    }
+}
+
+/// A folder for a request. The path is made absolute, because the agent has another working directory.
+pub(super) fn folder(dir: &Path) -> Result<PathBuf, Refusal> {
+    std::path::absolute(dir).map_err(|error| {
+        Refusal::new(Class::Usage, "invalid_value", format!("{}: {error}", dir.display())).field("dir")
+    })
 }
 
 /// `?wait_seconds=`, for requests without a body.
@@ -118,13 +141,22 @@ pub(super) fn seconds(count: u64) -> String {
     }
 }
 
-/// How far a first copy is.
-pub(super) fn progress(CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
-    // The rate of the first second says nothing: it would make hours of seconds.
+/// The average rate of `count` bytes in `millis`, in the unit of bandwidth limits.
+pub(super) fn rate(count: u64, millis: u64) -> Option<String> {
+    Some(match count.saturating_mul(8).checked_div(millis)? {
+        0 if count > 0 => "below 1 kbit/s".to_owned(),
+        kbit @ 0..1000 => format!("{kbit} kbit/s"),
+        kbit => format!("{}.{} Mbit/s", kbit / 1000, kbit % 1000 / 100),
+    })
+}
+
+/// The progress of a copy; `what` names it.
+pub(super) fn progress(what: &str, CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
+    // The rate of the first second is too low for an estimate.
     let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
     let left = left.filter(|_| done_bytes > bytes_per_second);
     let left = left.map(|left| format!(", about {} left", seconds(left))).unwrap_or_default();
-    format!("first copy: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
+    format!("{what}: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
 }
 
 #[cfg(test)]

@@ -11,10 +11,10 @@ use crate::console::Format;
 use crate::hooks::Demo;
 use crate::noun;
 
-/// Landfall: a replica broker for virtual machines.
+/// Landfall replicates virtual machines to a second site, and starts them there if their own site fails.
 ///
-/// Gives a cluster of hypervisors one address to which VMs replicate, keeps each replica available when its node fails,
-/// and redirects the primary when it moves. Any agent accepts any command.
+/// A site is a cluster of one or more nodes. Any node accepts any command for its cluster. `landfall status` shows what
+/// to do now.
 #[derive(Debug, Parser)]
 #[command(
     name = "landfall",
@@ -35,7 +35,7 @@ pub(super) struct Cli {
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     #[arg(value_name = "FORMAT", help_heading = "Global options")]
     pub(super) output: Format,
-    /// Shows all columns and findings, however wide the terminal is. A pipe always gets all of them. Default: off.
+    /// Shows every column, row and finding on a terminal, too. A pipe always gets all of them. Default: off.
     #[arg(long, global = true, help_heading = "Global options")]
     pub(super) wide: bool,
 
@@ -53,6 +53,28 @@ pub(super) struct NodeFile {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// Shows in a few lines how this site, its peers and its VMs are, and what to do now.
+    Status,
+    /// Virtual machines and their replication.
+    Vm {
+        #[command(subcommand)]
+        verb: noun::vm::Verb,
+    },
+    /// Recovery points: the states of a VM from which its replica can start.
+    Point {
+        #[command(subcommand)]
+        verb: noun::point::Verb,
+    },
+    /// Failover: test a replica, start it in place of its VM, and bring the VM home.
+    Failover {
+        #[command(subcommand)]
+        verb: noun::failover::Verb,
+    },
+    /// The IP addresses that a VM gets after a failover.
+    Network {
+        #[command(subcommand)]
+        verb: noun::network::Verb,
+    },
     /// Runs two clusters on this machine and shows replication and failover step by step. Exits with 0 only if every
     /// step succeeded.
     Demo(Demo),
@@ -64,7 +86,7 @@ pub(super) enum Command {
         #[arg(long)]
         no_vm_service: bool,
     },
-    /// Runs only the node's VM service.
+    /// Runs only the node's VM service: the process that starts VMs and reads their disks.
     VmService(NodeFile),
     /// The configuration file of a node.
     Config {
@@ -96,7 +118,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         verb: noun::settings::Verb,
     },
-    /// Which primaries may replicate into this cluster.
+    /// Which other clusters may replicate into this one.
     Authorization {
         #[command(subcommand)]
         verb: noun::authorization::Verb,
@@ -106,27 +128,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         verb: noun::peer::Verb,
     },
-    /// Virtual machines and their replication. VM is a name that only one VM has, a UUID, or its first 8 digits.
-    Vm {
-        #[command(subcommand)]
-        verb: noun::vm::Verb,
-    },
-    /// Recovery points.
-    Point {
-        #[command(subcommand)]
-        verb: noun::point::Verb,
-    },
-    /// Failover: running a replica.
-    Failover {
-        #[command(subcommand)]
-        verb: noun::failover::Verb,
-    },
-    /// Failover addresses of a VM's adapters.
-    Network {
-        #[command(subcommand)]
-        verb: noun::network::Verb,
-    },
-    /// The files of replicas on this node.
+    /// The files of replicas, and the space that they take.
     Storage {
         #[command(subcommand)]
         verb: noun::storage::Verb,
@@ -139,9 +141,7 @@ pub(super) enum Command {
     /// Checks this node, its cluster and its peers, and prints each fault with its remedy. Exits with 0 if there is
     /// none, else with 1.
     Doctor(noun::doctor::Doctor),
-    /// Shows the whole in ten lines: this site, the others, the VMs, and what to do now.
-    Status,
-    /// Serves the page on this machine's loopback, until Ctrl-C.
+    /// Serves a web page for this site on localhost, until Ctrl-C.
     Web {
         /// The TCP port; 0 takes a free one. Example: --port 8080
         #[arg(long, value_name = "PORT", default_value = "7446")]
@@ -151,9 +151,9 @@ pub(super) enum Command {
     Metrics,
     /// A check for Nagios, Icinga and Checkmk. Exits with 0 for OK, 1 for warning, 2 for critical and 3 for unknown.
     Check(noun::check::Check),
-    /// Delivers word on trouble by mail and to a hook program, until it is stopped. The package runs it as a service.
+    /// Sends alerts by mail and to a hook program, until it is stopped. The package runs it as a service.
     Notify(noun::notify::Notify),
-    /// Prints the names of VMs or nodes that can follow these words.
+    /// Prints the names of VMs, nodes or peers that can follow these words.
     #[command(hide = true)]
     Names {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

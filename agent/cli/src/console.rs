@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
 use crate::style::Style;
+use crate::table::printable;
 use landfall_proto::{Class, Refusal};
 
 use landfall_api::shapes::Failure;
@@ -15,8 +16,8 @@ pub struct Console {
     stderr: Box<dyn Write>,
     stdout_is_terminal: bool,
     stderr_is_terminal: bool,
-    /// Whether somebody reads what is asked, and can answer it.
-    answers: bool,
+    /// Whether all three streams are terminals.
+    interactive: bool,
     /// The format of failures.
     pub(super) failure_format: FailureFormat,
     /// How text is shown.
@@ -47,7 +48,7 @@ impl fmt::Debug for Console {
     }
 }
 
-/// The most bytes of a line that is read from standard input: many times the longest token.
+/// The limit of a line from standard input, in bytes: many times the longest token.
 const SECRET_MAX: u64 = 16 * 1024;
 
 impl Console {
@@ -55,10 +56,10 @@ impl Console {
     pub fn process() -> Self {
         let (stdout, stderr) = (io::stdout(), io::stderr());
         let terminals = (stdout.is_terminal(), stderr.is_terminal());
-        let answers = io::stdin().is_terminal() && terminals == (true, true);
+        let interactive = io::stdin().is_terminal() && terminals == (true, true);
         let stdin = Box::new(BufReader::new(io::stdin()));
         let style = if terminals.0 { Style::of_terminal() } else { Style::default() };
-        Self { answers, style, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
+        Self { interactive, style, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
     }
 
     /// Other streams; `terminals` says whether standard output and standard error are terminals.
@@ -69,14 +70,14 @@ impl Console {
         terminals: (bool, bool),
     ) -> Self {
         let (stdout_is_terminal, stderr_is_terminal) = terminals;
-        let (answers, failure_format) = (terminals == (true, true), FailureFormat::Plain);
+        let (interactive, failure_format) = (terminals == (true, true), FailureFormat::Plain);
         Self {
             stdin,
             stdout,
             stderr,
             stdout_is_terminal,
             stderr_is_terminal,
-            answers,
+            interactive,
             failure_format,
             style: Style::default(),
         }
@@ -110,13 +111,16 @@ impl Console {
     /// Writes a progress line, which the next one replaces. It is left out if standard error is no terminal.
     pub(super) fn progress(&mut self, text: &str) {
         if self.stderr_is_terminal {
+            // A line that wraps could not be replaced.
+            let text: String =
+                printable(text).chars().take(self.style.width.map_or(usize::MAX, |all| all - 1)).collect();
             self.message(&format!("\r\x1b[K{text}"));
         }
     }
 
     /// Whether a person can be asked something: all streams are terminals, and no script wants JSON.
     pub(super) fn can_ask(&self) -> bool {
-        self.answers && self.failure_format == FailureFormat::Plain
+        self.interactive && self.failure_format == FailureFormat::Plain
     }
 
     /// Asks a person for one line; it is empty if the input has ended.

@@ -5,8 +5,8 @@
 //!                      -> Hooks, for what runs in this process: the agent, the VM service, the demo
 //! ```
 //!
-//! Data goes to standard output, messages go to standard error. There is no private way into an agent: every command is
-//! one request of docs/api.md. [`run`] never ends the process; its answer is the exit code: 0 done, 1 failed, 2 usage,
+//! Data goes to standard output, messages go to standard error. There is no private way into an agent: commands use
+//! the requests of docs/api.md. [`run`] never ends the process; its answer is the exit code: 0 done, 1 failed, 2 usage,
 //! 3 refused for safety, 4 not found, 5 no quorum or unreachable.
 
 mod amount;
@@ -15,8 +15,10 @@ mod console;
 pub mod demo;
 mod hooks;
 mod noun;
+mod peer_name;
 mod session;
 mod style;
+mod summary;
 mod table;
 
 use std::ffi::OsString;
@@ -30,7 +32,7 @@ use console::FailureFormat;
 pub use hooks::{Demo, Hooks};
 use session::{Ended, Session};
 
-/// The command line as clap knows it, with the settings in the help of `settings set`.
+/// The declaration of the command line, with the settings in the help of `settings set`.
 pub fn command(hooks: &dyn Hooks) -> clap::Command {
     let settings = hooks.settings_help();
     Cli::command().mut_subcommand("settings", |noun| {
@@ -46,7 +48,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console,
     let parsed = command(hooks).try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
     let outcome = match parsed {
         Ok(cli) => dispatch(cli, console, hooks),
-        // Help and version were asked for: they are data.
+        // Requested help or version text is data, not a message.
         Err(text) if !text.use_stderr() => console.data(text.render().to_string().as_bytes()).map_err(Ended::from),
         Err(error) if is_check(&arguments) => noun::check::unknown(console, &command::usage(&error)),
         Err(error) if console.failure_format == FailureFormat::Plain => {

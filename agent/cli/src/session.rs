@@ -9,11 +9,12 @@ use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::amount::seconds;
 use crate::console::{Console, Format};
+use crate::summary::Summary;
 use crate::table::ToText;
 use landfall_api::client::{Answer, Client, Feed, Message, Patience};
 use landfall_api::shapes::WaitSeconds;
-use landfall_api::shapes::vm::VmStatus;
 
 /// How a command ended early.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ pub(super) enum Ended {
     Failed(Vec<Refusal>),
     /// Nobody reads its output any more.
     OutputClosed,
-    /// It has said what there is to say, and ends with this exit code.
+    /// It has printed its result, and ends with this exit code.
     Exit(u8),
 }
 
@@ -53,21 +54,23 @@ pub(super) struct Session<'a> {
     client: Client,
     format: Format,
     console: &'a mut Console,
-    /// The route of the VM whose first copy the progress line shows.
-    pub(super) copying: Option<String>,
+    /// A route that is polled while a person waits, and the progress line for its answer.
+    watched: Option<(String, ProgressLine)>,
 }
+
+type ProgressLine = fn(&Answer) -> Option<String>;
 
 impl<'a> Session<'a> {
     pub(super) fn new(socket: PathBuf, format: Format, console: &'a mut Console) -> Self {
-        Self { client: Client::new(socket), format, console, copying: None }
+        Self { client: Client::new(socket), format, console, watched: None }
     }
 
-    /// The way to the agent.
+    /// The client of the agent.
     pub(super) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Prints what this command has put together itself.
+    /// Prints a shape that the command has built.
     pub(super) fn show<T: Serialize + ToText>(&mut self, shape: &T) -> Result<(), Ended> {
         let text = match self.format {
             Format::Json => serde_json::to_string(shape).unwrap_or_default() + "\n",
@@ -86,9 +89,14 @@ impl<'a> Session<'a> {
         self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?.shape()
     }
 
-    /// Whether a person reads the answer, and not a script.
+    /// Whether answers are printed as text, not as JSON.
     pub(super) fn prints_tables(&self) -> bool {
         self.format == Format::Table
+    }
+
+    /// Whether a person gets the short form: on a terminal, without `--wide` or JSON.
+    pub(super) fn is_brief(&self) -> bool {
+        self.prints_tables() && self.console.style.is_brief()
     }
 
     /// Reads `path` and prints it.
@@ -110,20 +118,17 @@ impl<'a> Session<'a> {
         self.send(method, path, body, patience, doing).await
     }
 
-    /// Requests work that has no time limit.
-    pub(super) async fn ask_without_limit<B: Serialize>(
+    /// Requests work that has no time limit unless `wait` gives one.
+    pub(super) async fn ask_to_end<B: Serialize>(
         &mut self,
         method: Method,
         path: &str,
-        body: &B,
+        body: Option<&B>,
+        wait: Option<WaitSeconds>,
         doing: &str,
     ) -> Result<Answer, Ended> {
-        self.send(method, path, Some(body), Patience::Endless, doing).await
-    }
-
-    /// Requests work without a body that has no time limit.
-    pub(super) async fn ask_to_end(&mut self, method: Method, path: &str, doing: &str) -> Result<Answer, Ended> {
-        self.send(method, path, None::<&()>, Patience::Endless, doing).await
+        let patience = wait.map_or(Patience::Endless, |wait| Patience::Waiting(wait.duration()));
+        self.send(method, path, body, patience, doing).await
     }
 
     async fn send<B: Serialize>(
@@ -134,35 +139,71 @@ impl<'a> Session<'a> {
         patience: Patience,
         doing: &str,
     ) -> Result<Answer, Ended> {
-        let goes_on = self.console.can_ask() && method != Method::GET && matches!(patience, Patience::Waiting(_));
-        let (client, begun) = (self.client.clone(), Instant::now());
-        let ended = tokio::select! {
-            answer = client.send(method, path, body, patience) => Some(answer),
+        let (client, in_background) =
+            (self.client.clone(), method != Method::GET && matches!(patience, Patience::Waiting(_)));
+        Ok(self.wait_for(client.send(method, path, body, patience), in_background, doing).await??)
+    }
+
+    /// From now on, the progress line is what `line` makes of the answer of `route`, if anything.
+    pub(super) fn watch(&mut self, route: String, line: ProgressLine) {
+        self.watched = Some((route, line));
+    }
+
+    /// Shows the progress line until `work` is done. If the agent works `in_background`, Ctrl-C ends only the waiting.
+    pub(super) async fn wait_for<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        in_background: bool,
+        doing: &str,
+    ) -> Result<T, Ended> {
+        let (catches_ctrl_c, begun) = (in_background && self.console.can_ask(), Instant::now());
+        let done = tokio::select! {
+            done = work => Some(done),
             never = self.show_progress(doing) => match never {},
-            Ok(()) = tokio::signal::ctrl_c(), if goes_on => None,
+            Ok(()) = tokio::signal::ctrl_c(), if catches_ctrl_c => None,
         };
         if begun.elapsed() >= TICK {
             self.console.progress("");
         }
-        let Some(answer) = ended else {
+        done.ok_or_else(|| {
             self.console.hint("Only the waiting has ended: the agent goes on. `landfall vm list` and `landfall event tail` show how far it is.");
-            return Err(Ended::Exit(INTERRUPTED));
-        };
-        Ok(answer?)
+            Ended::Exit(INTERRUPTED)
+        })
     }
 
     async fn show_progress(&mut self, doing: &str) -> std::convert::Infallible {
         let begun = Instant::now();
         loop {
             tokio::time::sleep(TICK).await;
-            let copy = match self.copying.as_ref().filter(|_| self.console.can_ask()) {
-                Some(route) => self.fetch::<VmStatus>(route).await.ok().and_then(|vm| vm.copy),
+            let line = match self.watched.as_ref().filter(|_| self.console.can_ask()) {
+                Some((route, line)) => self
+                    .client
+                    .send(Method::GET, route, None::<&()>, Patience::Quick)
+                    .await
+                    .ok()
+                    .as_ref()
+                    .and_then(line),
                 None => None,
             };
-            let line =
-                copy.map_or_else(|| format!("{doing}: {} s", begun.elapsed().as_secs()), crate::amount::progress);
-            self.console.progress(&line);
+            self.console.progress(&format!(
+                "{} ({})",
+                line.as_deref().unwrap_or(doing),
+                seconds(begun.elapsed().as_secs())
+            ));
         }
+    }
+
+    /// Prints the answer to a change: its summary on a terminal, otherwise all of it.
+    pub(super) fn report<T: DeserializeOwned + ToText>(
+        &mut self,
+        answer: &Answer,
+        summary: impl FnOnce(T) -> Summary,
+    ) -> Result<(), Ended> {
+        if !self.is_brief() {
+            return self.print::<T>(answer);
+        }
+        let text = summary(answer.shape()?).text(&self.console.style);
+        Ok(self.console.data(text.as_bytes())?)
     }
 
     /// Prints an answer: as it came, or as tables.

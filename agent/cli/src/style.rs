@@ -9,17 +9,22 @@ const UTC: &str = "2026-01-01T00:00:00.000Z";
 /// The default is that of a pipe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Style {
-    /// The most columns of a line.
+    /// The width of the terminal; `None` for a pipe and for `--wide`.
     pub width: Option<usize>,
     /// The zone in which times are shown.
     pub zone: Option<TimeZone>,
 }
 
 impl Style {
-    /// For the terminal at standard output; 80 columns if that does not say.
+    /// For the terminal at standard output; 80 columns if it reports no width.
     pub(super) fn of_terminal() -> Self {
         let columns = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
         Self { width: Some(if columns == 0 { 80 } else { columns.into() }), zone: Some(TimeZone::system()) }
+    }
+
+    /// Whether the short form is shown: on a terminal, without `--wide`.
+    pub(super) fn is_brief(&self) -> bool {
+        self.width.is_some()
     }
 
     /// `text` with local times. They are replaced here because the agent's sentences have times in them, too.
@@ -32,8 +37,8 @@ impl Style {
         text.split_inclusive(char::is_whitespace).map(|word| local(word).unwrap_or_else(|| word.to_owned())).collect()
     }
 
-    /// `text` behind `label`, in whole lines that hang below its beginning. Neither a word nor a `command` is broken, so
-    /// that it can be copied: one that is too long begins further left.
+    /// `label` and `text`, wrapped with a hanging indent. Words and `commands` stay whole, so that they can be copied;
+    /// one that is too long gets less indent.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
         let (text, indent) = (self.times(text), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };
@@ -70,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_time_by_itself_becomes_local() {
+    fn only_a_time_that_is_a_whole_word_becomes_local() {
         let style = Style { width: None, zone: TimeZone::get("Europe/Berlin").ok() };
         let text = format!("since {UTC}; {UTC}.raw /{UTC}");
         assert_eq!(style.times(&text), format!("since 2026-01-01 01:00:00 CET; {UTC}.raw /{UTC}"));

@@ -9,7 +9,7 @@ pub(super) trait ToText {
     fn text(&self, style: &Style) -> String;
 }
 
-/// The columns that are left to `--wide` if a table is too wide, in this order.
+/// The columns that are dropped, in this order, if a table is too wide for the terminal.
 const SPARE: [&str; 6] = ["UUID", "ROOT", "LAG", "IN SYNC", "SETTINGS", "ROLE"];
 
 /// Rows below a heading.
@@ -29,8 +29,8 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).into());
     }
 
-    /// The table as text: columns two spaces apart. If it is too wide, spare columns go, and then the widest ones stand
-    /// below their rows.
+    /// The table as text: columns two spaces apart. If it is too wide, spare columns are dropped, and then the widest ones
+    /// move below their rows.
     pub(super) fn text(&self, style: &Style) -> String {
         let rows: Vec<Vec<String>> =
             self.rows.iter().map(|row| row.iter().map(|cell| style.times(cell)).collect()).collect();
@@ -84,10 +84,10 @@ impl Facts {
         self
     }
 
-    /// Leaves the facts without a value to scripts and `--wide`.
+    /// Drops the facts without a value, except for scripts and `--wide`.
     #[must_use]
     pub(super) fn known_only(mut self, style: &Style) -> Self {
-        self.facts.retain(|(_, value)| style.width.is_none() || value != "-");
+        self.facts.retain(|(_, value)| !style.is_brief() || value != "-");
         self
     }
 

@@ -5,23 +5,28 @@ use hyper::Method;
 use landfall_proto::id::{PrimaryPattern, StorageName, TrustGroup};
 use serde::Deserialize;
 
+use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::style::Style;
-use crate::table::{Table, ToText, joined, printable};
+use crate::summary::{Summary, vm_names};
+use crate::table::{Table, ToText, joined};
 use landfall_api::client::route;
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust, DEFAULT_TRUST_GROUP,
 };
+use landfall_api::shapes::peer::PeerStatus;
+use landfall_api::shapes::settings::Settings;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the primaries that may replicate into this cluster.
+    /// Lists the primaries (other clusters or servers) that may replicate into this cluster.
     List,
     /// Allows a primary to replicate into this cluster, or replaces its entry. Existing replicas stay where they are. At a
     /// test or a failover, a node of kind directory runs the primary's commands; a node of kind libvirt never does.
     Add {
-        /// The primary's CAP, or the FQDN of a standalone server. The first label can be *. Example: *.contoso.com
-        primary: PrimaryPattern,
+        /// The name of a paired cluster, or any CAP, or the FQDN of a standalone server. Text with a dot is a CAP or
+        /// FQDN, and its first label can be *. Example: Home, or *.example.com
+        primary: PeerName<PrimaryPattern>,
         /// The storage location for its replicas, as named in the nodes' configuration files. Default: default.
         /// Example: --storage ssd
         #[arg(long, value_name = "NAME")]
@@ -30,20 +35,20 @@ pub(crate) enum Verb {
         /// DEFAULT. Example: --trust-group tenant-a
         #[arg(long, value_name = "NAME")]
         trust_group: Option<TrustGroup>,
-        /// Lets the paths, programs and devices in the primary's libvirt definitions through. That makes the primary
+        /// Uses the paths, programs and devices in the primary's libvirt definitions. That makes the primary
         /// root on this cluster's hosts, so use it only between two sites of one owner. The primary keeps its storage
         /// and trust group unless you name others. Also works under allowed_from_any_server. Default: off.
         #[arg(long)]
         trusted: bool,
-        /// Takes --trusted back. The primary keeps its storage and trust group unless you name others. Default: off.
+        /// Withdraws --trusted. The primary keeps its storage and trust group unless you name others. Default: off.
         #[arg(long, conflicts_with = "trusted")]
         untrusted: bool,
     },
     /// Removes an entry. Replication stops for the VMs that it allowed, and the command lists them. On a terminal it asks
     /// first if there are any.
     Remove {
-        /// The primary, as `authorization list` shows it.
-        primary: PrimaryPattern,
+        /// The name of a paired cluster, or the primary as `authorization list` shows it.
+        primary: PeerName<PrimaryPattern>,
         /// Only lists the VMs whose replication would stop. Default: off.
         #[arg(long)]
         dry_run: bool,
@@ -56,20 +61,27 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<AuthorizationStatus>>("/v1/authorizations").await,
-        Verb::Add { primary, storage, trust_group, trusted, untrusted } if trusted || untrusted => {
-            let path = route(&["authorizations", primary.as_str()]);
-            let request = AuthorizationTrust { trusted, storage, trust_group };
-            let answer = session.ask(Method::PATCH, &path, Some(&request), None, "adding").await?;
-            session.print::<AuthorizationStatus>(&answer)
-        }
-        Verb::Add { primary, storage, trust_group, .. } => {
-            let storage = storage.map_or_else(|| "default".parse(), Ok)?;
-            let trust_group = trust_group.map_or_else(|| DEFAULT_TRUST_GROUP.parse(), Ok)?;
-            let entry = Authorization { primary, storage, trust_group };
-            let answer = session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?;
-            session.print::<AuthorizationStatus>(&answer)
+        Verb::Add { primary, storage, trust_group, trusted, untrusted } => {
+            let primary = primary.any_cap("primary", session).await?;
+            let answer = if trusted || untrusted {
+                let path = route(&["authorizations", primary.as_str()]);
+                let request = AuthorizationTrust { trusted, storage, trust_group };
+                session.ask(Method::PATCH, &path, Some(&request), None, "adding").await?
+            } else {
+                let storage = storage.map_or_else(|| "default".parse(), Ok)?;
+                let trust_group = trust_group.map_or_else(|| DEFAULT_TRUST_GROUP.parse(), Ok)?;
+                let entry = Authorization { primary: primary.clone(), storage, trust_group };
+                session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?
+            };
+            let missing = if session.is_brief() { still_missing(&primary, session).await } else { Vec::new() };
+            session.report(&answer, |AuthorizationStatus { entry: Authorization { primary, storage, .. }, trusted }| {
+                Summary::of(format!("{primary} may replicate to this cluster (storage: {storage})."))
+                    .and([COMMANDS, trust(trusted)])
+                    .each("Next: ", missing)
+            })
         }
         Verb::Remove { primary, dry_run, yes } => {
+            let primary = primary.any_cap("primary", session).await?;
             let path = route(&["authorizations", primary.as_str()]);
             if dry_run {
                 return session.read::<WouldStop>(&path).await;
@@ -78,40 +90,37 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 confirm(&primary, &path, session).await?;
             }
             let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "removing").await?;
-            session.print::<AuthorizationRemoved>(&answer)
+            session.report(&answer, |AuthorizationRemoved { primary, stopped }| {
+                let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
+                Summary::of(format!("The entry for {primary} is removed."))
+                    .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
+            })
         }
     }
 }
 
-/// How many VMs a question names; the dry run lists all of them.
-const NAMED_MAX: usize = 8;
-
-/// Says that the replication of the VMs with these names stops.
-pub(super) fn stopping(vms: &[&str]) -> String {
-    let more = vms.len().saturating_sub(NAMED_MAX);
-    let names: Vec<String> = vms.iter().take(NAMED_MAX).map(|name| printable(name)).collect();
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("The replication of {} VMs stops: {}{more}.", vms.len(), names.join(", "))
+/// What else is needed before `primary` can replicate to this cluster.
+async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&'static str> {
+    let (peers, settings) =
+        tokio::join!(session.fetch::<Vec<PeerStatus>>("/v1/peers"), session.fetch::<Settings>("/v1/settings"));
+    let unpaired = peers.is_ok_and(|peers| !peers.iter().any(|peer| primary.matches(&peer.cap)));
+    let disabled = settings.is_ok_and(|all| all.settings.get("replication_enabled") == Some(&false.into()));
+    let pair = unpaired.then_some("no paired cluster has this CAP yet: `landfall peer invite`");
+    let enable =
+        disabled.then_some("this cluster accepts no replicas yet: `landfall settings set replication_enabled=true`");
+    pair.into_iter().chain(enable).collect()
 }
 
-/// Asks whether the replication of the VMs that an entry allows is to stop, where there are any.
+/// Asks for a confirmation if the removal of an entry stops the replication of a VM.
 async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), Ended> {
-    let answer = session.ask(Method::GET, path, None::<&()>, None, "checking").await;
-    let stops = match answer {
-        Ok(answer) => {
-            let AuthorizationRemoved { stopped, .. } = answer.shape()?;
-            if stopped.is_empty() {
-                return Ok(());
-            }
-            stopping(&stopped.iter().map(|vm| vm.name.as_str()).collect::<Vec<_>>())
-        }
-        // An agent of an older version cannot say which.
-        Err(Ended::Failed(faults)) if faults.iter().all(|fault| fault.code == "wrong_method") => {
-            "The replication of every VM that the entry allows stops.".to_owned()
-        }
-        Err(ended) => return Err(ended),
+    let stopped = match session.fetch::<AuthorizationRemoved>(path).await {
+        Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
+        // An agent of 0.1.0 has no preview.
+        Err(refusal) if refusal.code == "wrong_method" => Some("every VM that the entry allows".to_owned()),
+        Err(refusal) => return Err(refusal.into()),
     };
-    Ok(session.console().confirm(&format!("{stops} Remove {primary}?"))?)
+    let Some(vms) = stopped else { return Ok(()) };
+    Ok(session.console().confirm(&format!("Replication stops for {vms}. Remove {primary}?"))?)
 }
 
 /// What removing an entry would stop.
@@ -132,21 +141,19 @@ impl ToText for WouldStop {
     }
 }
 
+const COMMANDS: &str =
+    "At a failover, a node of kind directory runs this primary's commands; a node of kind libvirt never does.";
+
+fn trust(trusted: bool) -> &'static str {
+    match trusted {
+        true => "It is trusted: the paths, programs and devices in its definitions are used, which makes it root here.",
+        false => "Paths, programs and devices in its definitions are left out; --trusted lets them through, as root.",
+    }
+}
+
 impl ToText for AuthorizationStatus {
     fn text(&self, style: &Style) -> String {
-        let trust = match self.trusted {
-            true => {
-                "It is trusted: the paths, programs and devices in its definitions are used, which makes it root here."
-            }
-            false => {
-                "Paths, programs and devices in its definitions are left out; --trusted lets them through, as root."
-            }
-        };
-        format!(
-            "{}At a failover, a node of kind directory runs this primary's commands; a node of kind libvirt never does.\n\
-             {trust}\n",
-            vec![self.clone()].text(style)
-        )
+        format!("{}{COMMANDS}\n{}\n", vec![self.clone()].text(style), trust(self.trusted))
     }
 }
 

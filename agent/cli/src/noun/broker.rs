@@ -6,6 +6,7 @@ use landfall_proto::id::NodeName;
 
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::Summary;
 use crate::table::{Facts, ToText, or_dash};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
@@ -32,7 +33,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let patience = WaitSeconds::try_from(MOVE_SECONDS).ok();
             let request = BrokerMove { to: node };
             let answer = session.ask(Method::POST, "/v1/broker/move", Some(&request), patience, "handing over").await?;
-            session.print::<BrokerMoved>(&answer)
+            session.report(&answer, |BrokerMoved { cap, owner, gap_ms, .. }| {
+                Summary::of(format!("{owner} owns {cap} now. The broker paused for at most {gap_ms} ms."))
+            })
         }
     }
 }

@@ -9,7 +9,7 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::{Class, Refusal};
 
-use super::status::Whole;
+use super::status::Overview;
 use crate::console::Console;
 use crate::session::{Ended, Session};
 use crate::table::{printable, word};
@@ -27,21 +27,22 @@ pub(crate) struct Check {
 
 pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), Ended> {
     let silent = |_| Err(Refusal::new(Class::Unreachable, "unreachable", "the agent does not answer"));
-    let whole = match tokio::time::timeout(DEADLINE, Whole::fetch(session)).await.unwrap_or_else(silent) {
-        Ok(whole) => whole,
+    let overview = match tokio::time::timeout(DEADLINE, Overview::fetch(session)).await.unwrap_or_else(silent) {
+        Ok(overview) => overview,
         Err(refusal) => return unknown(session.console(), &refusal),
     };
     let found: Vec<&Finding> =
-        whole.doctor.shown().iter().filter(|finding| !asked.accept.contains(&finding.code)).collect();
+        overview.doctor.shown().iter().filter(|finding| !asked.accept.contains(&finding.code)).collect();
     let level = found.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
-    let summary = found.first().map_or_else(|| whole.exposure(), |first| format!("{}: {}", first.about, first.message));
-    let figures: String = whole.vms.iter().filter_map(figure).collect();
+    let summary =
+        found.first().map_or_else(|| overview.exposure(), |first| format!("{}: {}", first.about, first.message));
+    let figures: String = overview.vms.iter().filter_map(performance_data).collect();
     let bar = if figures.is_empty() { "" } else { " |" };
     let mut text = format!("LANDFALL {}: {}{bar}{figures}\n", word(&level).to_uppercase(), plain(&summary));
     for Finding { code, about, message, remedy, .. } in found {
         text += &(plain(&format!("{code} {about}: {message}; {remedy}")) + "\n");
     }
-    // The exit code counts also if only the first line is read.
+    // A reader may close the pipe after the first line; the exit code must still be the check's.
     _ = session.console().data(text.as_bytes());
     Err(Ended::Exit(match level {
         Level::Ok => 0,
@@ -56,12 +57,12 @@ pub(crate) fn unknown(console: &mut Console, refusal: &Refusal) -> Result<(), En
     Err(Ended::Exit(3))
 }
 
-/// A bar would begin the figures.
+/// `text` without a bar, which separates the performance data in a check's output.
 fn plain(text: &str) -> String {
     printable(text).replace('|', "/")
 }
 
-fn figure(vm: &VmStatus) -> Option<String> {
+fn performance_data(vm: &VmStatus) -> Option<String> {
     vm.exposure()?;
     Some(format!(" '{}'={}s;;;0", plain(&vm.name).replace(['\'', '='], "_"), vm.recoverable_rpo_seconds?))
 }

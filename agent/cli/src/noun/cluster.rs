@@ -10,10 +10,11 @@ use landfall_proto::message::join::Invitation;
 use landfall_proto::model::HostAddress;
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{Waiting, timeout};
+use crate::amount::{MINUTE, Waiting, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
-use crate::table::{Facts, Table, ToText, or_dash, word};
+use crate::summary::{Summary, counted};
+use crate::table::{Facts, Table, ToText, joined, or_dash, word};
 use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::ca::{CaStatus, ClusterRotateCa, ClusterRotation};
@@ -25,11 +26,12 @@ use landfall_api::shapes::cluster::{
 pub(crate) enum Verb {
     /// Creates a cluster with this agent as its only member.
     Init {
-        /// The cluster's display name: letters, digits, dots, hyphens, underscores. Example: --name Cluster-R
+        /// The cluster's name, by which its peers can refer to it: letters, digits, dots, hyphens, underscores. Example:
+        /// --name Away
         #[arg(long, value_name = "NAME")]
         name: ClusterName,
-        /// The name of the client access point, to which primaries replicate. Default: the `fqdn` in this node's file,
-        /// as for a standalone server. Example: --cap r-broker-cap.contoso.com
+        /// The fully qualified name of the cluster's client access point (CAP), to which other sites replicate. Default:
+        /// the `fqdn` in this node's file, as for a standalone server. Example: --cap away.example.com
         #[arg(long, value_name = "FQDN")]
         cap: Option<Fqdn>,
         /// An IP address of the client access point, with its prefix length. It moves with the owner. Give at most one
@@ -55,14 +57,14 @@ pub(crate) enum Verb {
     },
     /// Shows the cluster as this agent sees it.
     Status,
-    /// Shows in which order to upgrade the nodes. Exits with 0 if this node may restart now, with 1 if something should
-    /// be waited for, and with 3 if it would cost the majority or the only copy of a replica.
+    /// Shows in which order to upgrade the nodes. Exits with 0 if this node may restart now, with 1 if it should wait,
+    /// and with 3 if a restart would cost the majority or the only copy of a replica.
     Upgrade {
         /// Only checks: the package does the upgrade. Example: landfall cluster upgrade --check
         #[arg(long, required = true)]
         check: bool,
     },
-    /// Starts the cluster's next incarnation with this node alone. This is the last resort, for a majority that is lost
+    /// Restarts the cluster with this node as its only member. This is the last resort, for a majority that is lost
     /// for good. The other members must join anew, and changes that only they have are lost. Refused while the cluster
     /// has a quorum or another member answers.
     Recover {
@@ -85,7 +87,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         finish: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
     },
     /// Removes this node from its cluster: moves its replicas and the CAP to other nodes, removes the member, and sets
     /// its state aside. The agent then waits for `cluster init` or `cluster join`. Refused if the cluster would lose
@@ -105,51 +107,88 @@ pub(crate) enum Verb {
 /// How long `cluster leave` waits by default until replicas are moved and the member is removed.
 const LEAVE_SECONDS: u64 = 3660;
 
-/// How long `cluster rotate-ca` waits for its end by default.
-const ROTATE_SECONDS: u64 = 60;
-
 /// How long `cluster recover` may take: it first probes the silent members and ends this node's tasks.
 const RECOVER_SECONDS: u64 = 60;
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let answer = match verb {
+    match verb {
         Verb::Init { name, cap, cap_address, cap_interface } => {
             let init = ClusterInit { name, cap, cap_address, cap_interface };
-            session.ask(Method::POST, "/v1/cluster", Some(&init), None, "creating the cluster").await?
+            let answer = session.ask(Method::POST, "/v1/cluster", Some(&init), None, "creating the cluster").await?;
+            session.report(&answer, |ClusterStatus { cluster, cap, node, warnings, .. }| {
+                Summary::of(format!("Cluster {cluster} ({cap}) is created, with {node} as its only node."))
+                    .each("Warning: ", warnings)
+                    .next("`landfall token create` admits another node; `landfall peer invite` pairs another site.")
+            })
         }
         Verb::Join { token } => {
             let token = session.console().secret(token)?;
-            session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, "joining").await?
+            let answer =
+                session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, "joining").await?;
+            session.report(&answer, |status| membership("has joined", status))
         }
-        Verb::Connect { address } => connect(address, session).await?,
-        Verb::Upgrade { .. } => return super::upgrade::check(session).await,
-        Verb::Status => return session.read::<ClusterStatus>("/v1/cluster").await,
+        Verb::Connect { address } => {
+            let answer = connect(address, session).await?;
+            session.report(&answer, |status| membership("is connected to", status))
+        }
+        Verb::Upgrade { .. } => super::upgrade::check(session).await,
+        Verb::Status => session.read::<ClusterStatus>("/v1/cluster").await,
         Verb::Recover { yes, dry_run } => {
             let request = ClusterRecover { yes, dry_run };
             let patience = WaitSeconds::try_from(RECOVER_SECONDS).ok();
             let answer =
                 session.ask(Method::POST, "/v1/cluster/recover", Some(&request), patience, "recovering").await?;
-            return session.print::<ClusterRecovered>(&answer);
+            if dry_run { session.print::<ClusterRecovered>(&answer) } else { session.report(&answer, recovered) }
         }
         Verb::RotateCa { dry_run, finish, waiting } => {
-            let wait = waiting.or(ROTATE_SECONDS);
+            let wait = waiting.limit();
             let request = ClusterRotateCa { dry_run, finish, wait_seconds: wait };
-            let patience = wait.or_else(|| WaitSeconds::try_from(ROTATE_SECONDS).ok());
+            let patience = wait.or_else(|| WaitSeconds::try_from(MINUTE).ok());
             let answer =
                 session.ask(Method::POST, "/v1/cluster/rotate-ca", Some(&request), patience, "rotating the CA").await?;
-            return session.print::<ClusterRotation>(&answer);
+            if dry_run { session.print::<ClusterRotation>(&answer) } else { session.report(&answer, rotated) }
         }
         Verb::Leave { force, timeout } => {
             let request = ClusterLeave { force, wait_seconds: timeout };
             let patience = timeout.or_else(|| WaitSeconds::try_from(LEAVE_SECONDS).ok());
             let answer = session.ask(Method::POST, "/v1/cluster/leave", Some(&request), patience, "leaving").await?;
-            return session.print::<ClusterLeft>(&answer);
+            session.report(&answer, |ClusterLeft { node, cluster, set_aside, warnings }| {
+                Summary::of(format!("{node} has left {cluster}. Its old state is in {}", set_aside.display()))
+                    .each("Warning: ", warnings)
+                    .next("to use this node again, `landfall cluster init` or `landfall cluster join`")
+            })
         }
-    };
-    session.print::<ClusterStatus>(&answer)
+    }
 }
 
-/// Has the agent join at `address` by its key: it is a member already.
+fn membership(verb: &str, ClusterStatus { node, cluster, members, warnings, .. }: ClusterStatus) -> Summary {
+    Summary::of(format!("{node} {verb} {cluster}, which has {}.", counted(members.len(), "node")))
+        .each("Warning: ", warnings)
+}
+
+fn recovered(ClusterRecovered { node, cluster, removed, lost, next, .. }: ClusterRecovered) -> Summary {
+    Summary::of(format!("{cluster} works again, with {node} as its only node. Removed: {}.", joined(&removed)))
+        .each("Lost: ", lost)
+        .each("Next: ", next)
+}
+
+fn rotated(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotation) -> Summary {
+    let old = ca.rotation.map_or_else(
+        || "The old one is retired.".to_owned(),
+        |rotation| {
+            format!(
+                "The old one is retired once all nodes and peers have switched, at the latest on {}. \
+                 `landfall cluster status` shows which have not.",
+                rotation.ends_by
+            )
+        },
+    );
+    Summary::of(format!("{cluster} has a new CA. {old}"))
+        .and(missed.iter().map(|node| format!("{node} gets the new key when it returns.")))
+        .each("Warning: ", given_up)
+}
+
+/// Makes the agent join at `address`. It is a member already, so its key replaces the token's secret.
 async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answer, Ended> {
     let doing = "connecting";
     let known = session.ask(Method::GET, "/v1/cluster", None::<&()>, None, doing).await?;
@@ -159,14 +198,14 @@ async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answe
     let answer = session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, doing).await;
     answer.map_err(|ended| match ended {
         Ended::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == "already_member") => {
-            Ended::from(connected(&known))
+            Ended::from(already_connected(&known))
         }
         ended => ended,
     })
 }
 
-/// Whoever has an owner needs no address.
-fn connected(known: &ClusterStatus) -> Refusal {
+/// The refusal for a node that already reaches the owner of its cluster.
+fn already_connected(known: &ClusterStatus) -> Refusal {
     let own = known.members.iter().find(|member| member.node == known.node);
     let own = own.map_or_else(|| "ADDRESS".to_owned(), |member| member.address.to_string());
     let message = format!("{} is connected to its cluster already", known.node);
@@ -204,11 +243,10 @@ fn ca_facts(facts: Facts, ca: &CaStatus) -> Facts {
 
 impl ToText for ClusterRotation {
     fn text(&self, style: &Style) -> String {
-        let missed: Vec<String> = self.missed.iter().map(ToString::to_string).collect();
         let facts =
             Facts::default().fact("cluster", &self.cluster).fact("done", if self.rotated { "yes" } else { "no" });
         ca_facts(facts, &self.ca)
-            .fact("nodes without the new key", if missed.is_empty() { "-".to_owned() } else { missed.join(", ") })
+            .fact("nodes without the new key", joined(&self.missed))
             .each("given up", &self.given_up)
             .text(style)
     }
@@ -217,7 +255,6 @@ impl ToText for ClusterRotation {
 impl ToText for ClusterRecovered {
     fn text(&self, style: &Style) -> String {
         let removed: Vec<String> = self.removed.iter().map(ToString::to_string).collect();
-        let blocked: Vec<String> = self.blockers.iter().map(|blocker| blocker.message.clone()).collect();
         Facts::default()
             .fact("node", &self.node)
             .fact("cluster", &self.cluster)
@@ -226,7 +263,7 @@ impl ToText for ClusterRecovered {
             .fact("removed members", removed.join(", "))
             .each("given up", &self.lost)
             .each("next", &self.next)
-            .each("blocked", &blocked)
+            .each("blocked", self.blockers.iter().map(|blocker| &blocker.message))
             .text(style)
     }
 }

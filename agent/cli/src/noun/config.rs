@@ -29,7 +29,7 @@ pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dy
         Verb::New(asked) => return config_new::run(asked, output, console),
         Verb::Check { file } => file,
     };
-    match of_vm(file) {
+    match vm_file(file) {
         Some(file) => check_vm_file(&file).map_err(|faults| faults.refusals())?,
         None => hooks.config_check(file)?,
     }
@@ -40,8 +40,8 @@ pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dy
     Ok(console.data(format!("{line}\n").as_bytes())?)
 }
 
-/// The description of a VM that `file` names, itself or by the VM's folder; `None` where it is a node's file.
-fn of_vm(file: &Path) -> Option<PathBuf> {
+/// The vm.toml that `file` is or contains; `None` if it is a node's file.
+fn vm_file(file: &Path) -> Option<PathBuf> {
     if file.is_dir() {
         return Some(file.join(VM_FILE));
     }
@@ -56,8 +56,8 @@ mod tests {
     fn a_folder_and_its_description_are_a_vm_and_any_other_file_is_a_nodes() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("vm.toml");
-        assert_eq!(of_vm(folder.path()), Some(file.clone()));
-        assert_eq!(of_vm(&file), Some(file));
-        assert_eq!(of_vm(&folder.path().join("r1.toml")), None);
+        assert_eq!(vm_file(folder.path()), Some(file.clone()));
+        assert_eq!(vm_file(&file), Some(file));
+        assert_eq!(vm_file(&folder.path().join("r1.toml")), None);
     }
 }

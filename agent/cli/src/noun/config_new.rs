@@ -1,4 +1,4 @@
-//! `landfall config new`: a node's file out of what the machine says of itself.
+//! `landfall config new`: writes a node's file from the machine's name and address.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
@@ -23,7 +23,7 @@ const LIBVIRT: &str = "/var/lib/libvirt/qemu";
 
 #[derive(Debug, Args)]
 pub(crate) struct New {
-    /// The file to write; one that exists is left alone. Example: landfall config new /etc/landfall/r1.toml
+    /// The file to write; an existing one is never overwritten. Example: landfall config new /etc/landfall/r1.toml
     #[arg(default_value = DEFAULT_FILE)]
     file: PathBuf,
     /// The node's name. Default: the host's. Example: --node r1
@@ -88,7 +88,7 @@ pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<
     Ok(console.data(shown.as_bytes())?)
 }
 
-/// Recovery points are readable files. Only root gets to them, and QEMU, which runs a failed-over VM on them.
+/// Recovery points are plain disk images, so only root may enter, and QEMU, which runs failed-over VMs from them.
 fn make_storage(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
     if let Ok(of_qemu) = fs::metadata(LIBVIRT)
@@ -107,10 +107,12 @@ fn unwritable(path: &Path, error: &io::Error) -> Refusal {
 fn host_name() -> Result<NodeName, Refusal> {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_lowercase();
     let short = name.split('.').next().filter(|short| *short != "localhost").and_then(|short| short.parse().ok());
-    short.ok_or_else(|| Refusal::invalid("node", &name, "the host's name does not do: give one, such as --node r1"))
+    short.ok_or_else(|| {
+        Refusal::invalid("node", &name, "the host's name is no valid node name: give one, such as --node r1")
+    })
 }
 
-/// The first IPv4 address of the interface with the default route; without such a route, the only one that there is.
+/// The first IPv4 address of the interface with the default route; without such a route, the machine's only one.
 fn own_address() -> Result<IpAddr, Refusal> {
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default =

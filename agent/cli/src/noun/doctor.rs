@@ -36,7 +36,7 @@ impl ToText for DoctorReport {
         if self.findings.is_empty() {
             return format!("ok: no fault found from {}, after {} checks\n", self.node, self.checks);
         }
-        if style.width.is_some() {
+        if style.is_brief() {
             let each = self.shown().iter().map(|finding| {
                 let what = format!("{}: {} ({})", finding.about, finding.message, finding.code);
                 style.paragraph(&format!("{:10}", word(&finding.level)), &printable(&what))

@@ -1,30 +1,33 @@
 //! `landfall failover`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_proto::Refusal;
 use landfall_proto::model::Side;
 
-use crate::amount::{Waiting, bytes};
+use super::{failover_text, vm_brief};
+use crate::amount::{HOUR, MINUTE, Waiting};
 use crate::session::{Ended, Session};
-use crate::style::Style;
-use crate::table::{Facts, ToText, or_dash, printable, word};
-use landfall_api::client::route;
-use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
-use landfall_api::shapes::loss::{self, LossIfDied};
-use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use crate::table::printable;
+use landfall_api::client::{Patience, route};
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
+use landfall_api::shapes::next::{Need, NextStep};
+use landfall_api::shapes::vm::{ReplicationState, VmDetail, VmSelector, VmStatus};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Starts a copy of the replica from a recovery point, with its network adapters disconnected. Replication
     /// continues. Run it in the replica's cluster.
     Test {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT", conflicts_with = "stop")]
         point: Option<u64>,
-        /// Ends the test and removes what the copy wrote. Default: off.
+        /// Ends the test and removes what the copy wrote. --wait then waits at most 1m. Default: off.
         #[arg(long)]
         stop: bool,
         /// Starts immediately, even from a point that was never verified. Otherwise such a point is verified first.
@@ -35,12 +38,12 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<START>,
     },
-    /// Stops the VM, sends its last changes, and gives the other cluster the right to run it. No data is lost. Run it
-    /// in the primary's cluster.
+    /// Moves a VM to the other site without loss: shuts it down, sends its last changes, and starts it there. Run it
+    /// in the cluster where the VM runs.
     Planned {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
@@ -48,11 +51,11 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<HOUR>,
     },
     /// Starts the replica from a recovery point after the primary was lost. Run it in the replica's cluster.
     Unplanned {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT")]
@@ -71,11 +74,11 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<START>,
     },
     /// Makes a failover final and removes the other recovery points of the replica. Run it in the replica's cluster.
     Complete {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// Only shows what would be done, and what prevents it. Default: off.
         #[arg(long)]
@@ -84,7 +87,7 @@ pub(crate) enum Verb {
     /// Cancels a failover. In the replica's cluster, it stops the VM and discards what the VM wrote since the failover.
     /// Then replication continues.
     Cancel {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
@@ -96,24 +99,25 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
     },
     /// Reverses the direction of replication. The other cluster makes a replica of the disks that the VM had there, and
     /// only the differences are sent. Run it in the cluster where the VM runs now, after a planned or a completed
-    /// failover.
+    /// failover. On a terminal, --wait also shows the progress until the differences have arrived.
     Reverse {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// Only shows what would be done, and what prevents it. Default: off.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<START>,
     },
-    /// Chooses which of two branches of a VM to keep. If it is unknown after `cluster recover` which cluster may run a
-    /// VM, this command decides that too. What the other branch wrote is set aside. Run it in either cluster.
+    /// Chooses which version (branch) of a VM to keep if both sites have one after an unplanned failover. What the other
+    /// branch wrote is set aside. After `cluster recover`, it also decides which cluster may run a VM. Run it in either
+    /// cluster.
     Resolve {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The branch to keep, or the cluster that may run the VM: `here` is this agent's cluster, `there` the other
         /// one. Example: --keep there
@@ -125,12 +129,12 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<RESOLVE>,
     },
-    /// Removes what a branch wrote that was not kept. There is no other copy of this data. Run it in the cluster that
+    /// Removes the data of a branch that `resolve` has set aside. There is no other copy of this data. Run it in the cluster that
     /// has it.
     Discard {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The branch, as `failover status` shows it. Example: --branch 1f6a0c3e5b7d48298d0f4a6c2e18b395
         #[arg(long, value_name = "BRANCH")]
@@ -141,9 +145,9 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Shows the progress of a failover.
+    /// Shows how far a failover is, and what comes next.
     Status {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
 }
@@ -159,25 +163,20 @@ fn side(text: &str) -> Result<Side, Refusal> {
 /// How an operator confirms a command that can lose data.
 #[derive(Debug, Args)]
 pub(crate) struct Confirmation {
-    /// Confirms the command without the VM's name. Default: off.
+    /// Does not ask for the VM's name as a confirmation. Default: off.
     #[arg(long)]
     yes: bool,
-    /// Confirms the command with the VM's name. Example: --name web
+    /// Gives the VM's name as the confirmation, instead of being asked for it. Example: --name web
     #[arg(long, value_name = "NAME", conflicts_with = "yes")]
     name: Option<String>,
 }
 
-/// Shown instead of the time of verification. The content was compared with its root when it was received, which `vm
-/// show` calls verified, but it was not read from the disk since.
-const UNVERIFIED: &str = "unverified: not read from disk since it was received";
-/// How long images may take to be made and a VM to start: 15 minutes.
-const RUN_WAIT_SECONDS: u64 = 900;
-/// How long the last changes may take to be sent and applied: an hour.
-const PLANNED_WAIT_SECONDS: u64 = 3600;
-/// How long a VM may take to stop.
-const STOP_WAIT_SECONDS: u64 = 60;
-/// How long a branch may take to end: its guest has two minutes to shut down.
-const RESOLVE_WAIT_SECONDS: u64 = 180;
+/// The default wait for a VM's images to be made and for its start.
+const START: u64 = 15 * MINUTE;
+/// The default wait for a branch to end: its guest has two minutes to shut down.
+const RESOLVE: u64 = 3 * MINUTE;
+/// How often a reversal is polled.
+const POLL: Duration = Duration::from_millis(500);
 
 fn plain(action: FailoverAction) -> FailoverRequest {
     FailoverRequest {
@@ -197,21 +196,21 @@ fn plain(action: FailoverAction) -> FailoverRequest {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let (vm, request, doing) = match verb {
         Verb::Test { vm, stop: true, waiting, dry_run, .. } => {
-            let wait_seconds = waiting.or(STOP_WAIT_SECONDS);
+            let wait_seconds = waiting.or(MINUTE);
             (vm, FailoverRequest { wait_seconds, dry_run, ..plain(FailoverAction::StopTest) }, "ending the test")
         }
         Verb::Test { vm, point, skip_verify, dry_run, waiting, .. } => {
-            let wait_seconds = waiting.or(RUN_WAIT_SECONDS);
+            let wait_seconds = waiting.limit();
             let request = FailoverRequest { point, skip_verify, dry_run, wait_seconds, ..plain(FailoverAction::Test) };
             (vm, request, "starting the test")
         }
         Verb::Planned { vm, sure, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.or(PLANNED_WAIT_SECONDS), sure);
+            let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
             let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Planned) };
-            (vm, request, "waiting for the other cluster to start the VM")
+            (vm, request, "moving the VM")
         }
         Verb::Unplanned { vm, point, sure, force, skip_verify, dry_run, waiting } => {
-            let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.or(RUN_WAIT_SECONDS));
+            let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
             let request =
                 FailoverRequest { point, name, yes, force, skip_verify, dry_run, wait_seconds, ..plain(action) };
@@ -221,17 +220,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, FailoverRequest { dry_run, ..plain(FailoverAction::Complete) }, "completing")
         }
         Verb::Cancel { vm, sure, force, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.or(STOP_WAIT_SECONDS), sure);
+            let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
             let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..plain(FailoverAction::Cancel) };
             (vm, request, "cancelling the failover")
         }
         Verb::Reverse { vm, dry_run, waiting } => {
-            let wait_seconds = waiting.or(RUN_WAIT_SECONDS);
+            let wait_seconds = waiting.limit();
             let request = FailoverRequest { dry_run, wait_seconds, ..plain(FailoverAction::Reverse) };
-            (vm, request, "waiting for the other cluster to make the replica")
+            (vm, request, "reversing the replication")
         }
         Verb::Resolve { vm, keep, sure, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.or(RESOLVE_WAIT_SECONDS), sure);
+            let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
             let keep = Some(keep);
             let request = FailoverRequest { keep, yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Resolve) };
             (vm, request, "waiting for the other branch to end")
@@ -245,52 +244,88 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             )
         }
         Verb::Status { vm } => {
-            session.read::<FailoverStatus>(&route(&["vms", &vm.to_string(), "failover"])).await?;
-            say_what_is_next(&vm, None, session).await;
-            return stale_disks(&vm, session).await;
+            return status(&vm, session).await;
         }
     };
+    carry_out(&vm, request, doing, session).await
+}
+
+async fn carry_out(
+    vm: &VmSelector,
+    request: FailoverRequest,
+    doing: &str,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let request = confirmed(request, &path, session).await?;
-    let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, doing).await?;
+    session.watch(path.clone(), |answer| vm_brief::waiting(answer.shape::<FailoverStatus>().ok()?.next.as_ref()));
+    let mut answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, doing).await?;
     if request.dry_run {
         return session.print::<FailoverPlan>(&answer);
     }
-    session.print::<FailoverStatus>(&answer)?;
-    say_what_is_next(&vm, Some(request.action), session).await;
+    let mut is_protected = false;
+    if let Some(wait) = request.wait_seconds.filter(|_| request.action == FailoverAction::Reverse && session.is_brief())
+    {
+        is_protected = follow_reversal(vm, wait, doing, session).await?;
+        answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await.unwrap_or(answer);
+    }
+    session.report(&answer, |status| failover_text::summary(&request, status, is_protected))?;
+    hint_next(answer.shape::<FailoverStatus>()?.next, session);
     Ok(())
 }
 
-/// Tells a person at a terminal how the VM stands after a step, and what to type next.
-async fn say_what_is_next(vm: &VmSelector, done: Option<FailoverAction>, session: &mut Session<'_>) {
-    if !session.prints_tables() || session.console().style.zone.is_none() {
-        return;
-    }
-    // The step itself has succeeded: without the VM's details nothing is added.
-    let Ok(VmDetail { status, .. }) = session.fetch(&route(&["vms", &vm.to_string()])).await else { return };
-    let on_its_way = status.health_details.iter().filter(|reason| matches!(&*reason.code, "failed_over" | "branched"));
-    let next = match (on_its_way.filter_map(|reason| reason.remedy.as_ref()).next(), done) {
-        (Some(remedy), _) => format!("{} is not protected now. Next: {remedy}", status.name),
-        (None, Some(FailoverAction::Reverse)) => {
-            format!("{} is protected again once `landfall vm list` says `replicating`.", status.name)
+/// Shows the progress until the differences have arrived, and returns whether they have. The agent's own wait ends
+/// when they begin to be sent, which scripts rely on.
+async fn follow_reversal(
+    vm: &VmSelector,
+    wait: WaitSeconds,
+    doing: &str,
+    session: &mut Session<'_>,
+) -> Result<bool, Ended> {
+    let (path, client) = (route(&["vms", &vm.to_string()]), session.client().clone());
+    session.watch(path.clone(), |answer| vm_brief::activity(&answer.shape().ok()?));
+    let arrived = async {
+        loop {
+            let answer = client.send(Method::GET, &path, None::<&()>, Patience::Quick).await;
+            let Ok(VmStatus { state, next, .. }) = answer.and_then(|answer| answer.shape()) else { return false };
+            match next.map(|next| next.need) {
+                Some(Need::Due) => return false,
+                Some(Need::Optional) | None if state == ReplicationState::Replicating => return true,
+                _ => tokio::time::sleep(POLL).await,
+            }
         }
-        (None, _) => return,
     };
-    session.console().hint(&printable(&next));
+    Ok(session.wait_for(tokio::time::timeout(wait.duration(), arrived), true, doing).await?.unwrap_or(false))
+}
+
+async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+    let path = route(&["vms", &vm.to_string(), "failover"]);
+    let answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await?;
+    session.print::<FailoverStatus>(&answer)?;
+    hint_next(answer.shape::<FailoverStatus>()?.next, session);
+    stale_disks(vm, session).await
+}
+
+/// With `--wide`, the rows do not have the next step, so a terminal gets it as a hint.
+fn hint_next(next: Option<NextStep>, session: &mut Session<'_>) {
+    let is_wide = session.prints_tables() && !session.is_brief() && session.console().style.zone.is_some();
+    if let Some(next) = next.filter(|next| is_wide && next.need != Need::Optional) {
+        session.console().hint(&printable(&format!("Next: {}", next.sentence)));
+    }
 }
 
 /// Shows a person what a step that needs a confirmation would do, and asks for the VM's name.
 async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'_>) -> Result<FailoverRequest, Ended> {
     use FailoverAction::{Cancel, Discard, Planned, Resolve, Unplanned};
-    let is_open = !request.yes && !request.dry_run && request.name.is_none();
-    if !is_open
+    let is_unconfirmed = !request.yes && !request.dry_run && request.name.is_none();
+    if !is_unconfirmed
         || !matches!(request.action, Planned | Unplanned | Cancel | Resolve | Discard)
         || !session.console().can_ask()
     {
         return Ok(request);
     }
-    let trial = FailoverRequest { dry_run: true, wait_seconds: None, ..request.clone() };
-    let plan: FailoverPlan = session.ask(Method::POST, path, Some(&trial), None, "checking").await?.shape()?;
+    let dry_run = FailoverRequest { dry_run: true, wait_seconds: None, ..request.clone() };
+    let plan: FailoverPlan = session.ask(Method::POST, path, Some(&dry_run), None, "checking").await?.shape()?;
     // The agent refuses what is blocked; a cancel that discards nothing needs no name.
     if !plan.blockers.is_empty()
         || (request.action == Cancel
@@ -298,20 +333,15 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
     {
         return Ok(request);
     }
-    let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
-        let lost = loss::text(age, plan.loss_if_died, crate::amount::seconds);
-        format!("all that {} has written after {at}: {lost}", plan.name)
-    });
-    let facts = Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings);
     let console = session.console();
-    console.message(&facts.text(&console.style));
+    console.message(&failover_text::consequences(&plan).text(&console.style));
     match console.prompt(&format!("To go on, type the VM's name ({}):", printable(&plan.name))) {
         typed if typed.is_empty() => Ok(request),
         typed => Ok(FailoverRequest { name: Some(typed), ..request }),
     }
 }
 
-/// Tells a person which disks the VM has left behind.
+/// Lists the disks that the VM no longer uses.
 async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
     if !session.prints_tables() {
         return Ok(());
@@ -328,74 +358,4 @@ async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), E
         text += &format!("{}\n", printable(&image.to_string()));
     }
     Ok(session.console().data(text.as_bytes())?)
-}
-
-impl ToText for FailoverStatus {
-    fn text(&self, style: &Style) -> String {
-        let verified = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
-        let text =
-            Facts::default()
-                .fact("uuid", self.uuid)
-                .fact("name", &self.name)
-                .fact("kind", self.kind.map_or_else(|| "-".to_owned(), |kind| word(&kind)))
-                .fact("step", &self.step)
-                // An unplanned failover never has it, which would only alarm whoever has just made one.
-                .each(
-                    "right to run here",
-                    (style.width.is_none() || self.kind != Some(FailoverWord::Unplanned))
-                        .then_some(if self.right_to_run { "yes" } else { "no" }),
-                )
-                .fact("point", or_dash(self.point))
-                .fact("point verified", or_dash(verified))
-                .fact("started", or_dash(self.started_at))
-                .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
-                .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
-                .fact("node", or_dash(self.node.as_ref()))
-                .fact("runs as", or_dash(self.run_vm))
-                .fact("parent", or_dash(self.parent.as_ref()))
-                .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
-                .each("branch kept", &self.branches)
-                .known_only(style);
-        match &self.fault {
-            Some(fault) => text.fact("fault", &fault.message).each("remedy", &fault.remedy).text(style),
-            None => text.text(style),
-        }
-    }
-}
-
-impl ToText for FailoverPlan {
-    fn text(&self, style: &Style) -> String {
-        let mut text = Facts::default()
-            .fact("uuid", self.uuid)
-            .fact("name", &self.name)
-            .fact("point", or_dash(self.point))
-            .fact("taken", or_dash(self.taken_at))
-            .fact("verified", self.verified_at.map_or_else(|| UNVERIFIED.to_owned(), |at| at.to_string()))
-            .fact("node", or_dash(self.node.as_ref()))
-            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
-            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
-            .fact("command", self.command.join(" "));
-        for (number, step) in self.steps.iter().enumerate() {
-            text = text.fact(&format!("step {}", number + 1), step);
-        }
-        for warning in &self.warnings {
-            text = text.fact("warning", warning);
-        }
-        for blocker in &self.blockers {
-            text = text.fact("blocked", &blocker.message).each("remedy", &blocker.remedy);
-        }
-        text.text(style)
-    }
-}
-
-fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
-    or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
-}
-
-/// Only what was received and is not used can be counted; what the VM wrote after that is not known here.
-fn lost_changes(seconds: Option<u64>, counted: Option<u64>) -> String {
-    match counted {
-        Some(0) if seconds > Some(0) => "unknown".to_owned(),
-        counted => or_dash(counted.map(bytes)),
-    }
 }

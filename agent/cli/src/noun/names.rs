@@ -1,4 +1,4 @@
-//! The names of VMs and nodes for a shell's completion, which asks for them before it tries clap's own script.
+//! The names of VMs, nodes and peers for a shell's completion, which asks for them before it tries clap's script.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::session::{Ended, Session};
 
-/// Nobody waits longer for a tab.
+/// How long a completion may keep the shell waiting.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 const BASH: &str = r#"
@@ -31,7 +31,7 @@ compdef _landfall_with_names landfall
 "#;
 const FISH: &str = "complete -c landfall -a '(landfall names -- (commandline -opc)[2..] 2>/dev/null)'\n";
 
-/// What follows clap's script.
+/// The script that is appended to clap's.
 pub(crate) fn script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => BASH,
@@ -65,13 +65,16 @@ pub(crate) fn next_value(mut top: clap::Command, words: &[String]) -> Option<Str
 }
 
 pub(crate) async fn run(top: clap::Command, words: &[String], session: &mut Session<'_>) -> Result<(), Ended> {
-    let (route, field) = match next_value(top, words).as_deref() {
-        Some("VM") => ("/v1/vms", "name"),
-        Some("NODE") => ("/v1/nodes", "node"),
-        Some("CAP") => ("/v1/peers", "cap"),
+    let (route, fields): (_, &[&str]) = match next_value(top, words).as_deref() {
+        Some("VM") => ("/v1/vms", &["name"]),
+        Some("NODE") => ("/v1/nodes", &["node"]),
+        Some("CAP" | "PRIMARY") => ("/v1/peers", &["cluster", "cap"]),
         _ => return Ok(()),
     };
     let rows: Vec<Value> = tokio::time::timeout(DEADLINE, session.fetch(route)).await.unwrap_or(Ok(Vec::new()))?;
-    let names: String = rows.iter().filter_map(|row| Some(format!("{}\n", row[field].as_str()?))).collect();
+    let names: String = rows
+        .iter()
+        .flat_map(|row| fields.iter().filter_map(|field| Some(format!("{}\n", row[field].as_str()?))))
+        .collect();
     Ok(session.console().data(names.as_bytes())?)
 }

@@ -8,8 +8,10 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
+use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::Summary;
 use crate::table::{Facts, Table, ToText, joined, word};
 use landfall_api::client::route;
 use landfall_api::shapes::network::{
@@ -21,15 +23,15 @@ use landfall_api::shapes::vm::VmSelector;
 pub(crate) enum Verb {
     /// Shows which addresses each adapter of a VM would get if this cluster started the VM now, and why.
     Show {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
-    /// Sets the failover addresses of a synthetic adapter in this cluster. New IPv4 settings replace all old ones, and
-    /// so do IPv6 settings.
+    /// Sets the addresses that an adapter gets when this cluster starts the VM in a failover. A legacy (emulated) adapter
+    /// gets none. New IPv4 settings replace all old ones, and so do IPv6 settings.
     Set {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The adapter, by name or hardware address. Example: --adapter eth0
+        /// The adapter, by hardware address or by its name in `network show`. Example: --adapter net0
         #[arg(long, value_name = "ADAPTER")]
         adapter: String,
         /// An IPv4 address with its prefix length. Repeat the option for more addresses. Example: --ipv4 10.9.0.5/24
@@ -49,9 +51,9 @@ pub(crate) enum Verb {
     /// Removes the failover addresses of an adapter. It then gets its addresses from a mapping rule or from the
     /// primary.
     Clear {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The adapter, by name or hardware address. Example: --adapter eth0
+        /// The adapter, by hardware address or by its name in `network show`. Example: --adapter net0
         #[arg(long, value_name = "ADAPTER")]
         adapter: String,
         /// Removes only the IPv4 addresses. Default: removes both families.
@@ -78,17 +80,17 @@ pub(crate) enum MapVerb {
         from: Subnet,
         /// The subnet of this cluster, with the same prefix length. Example: 10.9.0.0/16
         to: Subnet,
-        /// The peer's CAP. Default: the only peer. Example: --peer p-broker-cap.contoso.com
+        /// The peer's name or CAP. Default: the only peer. Example: --peer Home
         #[arg(long, value_name = "CAP")]
-        peer: Option<Fqdn>,
+        peer: Option<PeerName>,
     },
     /// Removes a rule.
     Remove {
         /// The peer's subnet, as `network map list` shows it.
         from: Subnet,
-        /// The peer's CAP. Default: the only one that has the rule. Example: --peer p-broker-cap.contoso.com
+        /// The peer's name or CAP. Default: the only one that has the rule. Example: --peer Home
         #[arg(long, value_name = "CAP")]
-        peer: Option<Fqdn>,
+        peer: Option<PeerName>,
     },
 }
 
@@ -134,22 +136,48 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.ask(Method::POST, &path, Some(&request), None, "clearing").await?
         }
     };
-    session.print::<NetworkStatus>(&answer)
+    session.report(&answer, addresses)
+}
+
+fn addresses(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus) -> Summary {
+    let lines = adapters.iter().map(|adapter| {
+        let families = [&adapter.ipv4, &adapter.ipv6].into_iter().filter(|family| !family.addresses.is_empty());
+        let families = families.map(|FamilyPreview { addresses, gateways, dns, .. }| {
+            let named =
+                |name, all: &[IpAddr]| if all.is_empty() { String::new() } else { format!(", {name} {}", joined(all)) };
+            joined(addresses) + &named("gateway", gateways) + &named("DNS", dns)
+        });
+        let all = families.collect::<Vec<_>>().join("; ");
+        format!("{}: {}", adapter.adapter, if all.is_empty() { &adapter.ipv4.reason } else { &all })
+    });
+    Summary::of(format!("After a failover to this site, {name} has these addresses:"))
+        .each("  ", lines)
+        .each("Warning: ", warnings)
+}
+
+async fn cap_of(peer: Option<PeerName>, session: &Session<'_>) -> Result<Option<Fqdn>, Refusal> {
+    let Some(peer) = peer else { return Ok(None) };
+    peer.paired_cap("peer", session).await.map(Some)
 }
 
 async fn map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let answer = match verb {
+    let (answer, done) = match verb {
         MapVerb::List => return session.read::<Vec<NetworkMapRule>>("/v1/network/map").await,
         MapVerb::Add { from, to, peer } => {
-            let request = NetworkMapAdd { peer, from, to };
-            session.ask(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?
+            let request = NetworkMapAdd { peer: cap_of(peer, session).await?, from, to };
+            (session.ask(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?, "become")
         }
         MapVerb::Remove { from, peer } => {
-            let request = NetworkMapRemove { peer, from };
-            session.ask(Method::POST, "/v1/network/map/remove", Some(&request), None, "removing").await?
+            let request = NetworkMapRemove { peer: cap_of(peer, session).await?, from };
+            (
+                session.ask(Method::POST, "/v1/network/map/remove", Some(&request), None, "removing").await?,
+                "no longer become",
+            )
         }
     };
-    session.print::<NetworkMapRule>(&answer)
+    session.report(&answer, |NetworkRule { peer, from, to }| {
+        Summary::of(format!("In a failover from {peer}, addresses in {from} {done} addresses in {to}."))
+    })
 }
 
 impl ToText for NetworkRule {

@@ -6,30 +6,31 @@ use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::id::NodeName;
 
-use crate::amount::{Waiting, bytes, query};
+use crate::amount::{HOUR, MINUTE, Waiting, bytes, query};
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::{Summary, counted};
 use crate::table::{Facts, Table, ToText, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists every member with its state, as gossip reports it.
+    /// Lists the nodes with their state, replicas and free space.
     List,
-    /// Shows one member.
+    /// Shows one node in detail.
     Show {
         /// The node's name. Example: landfall node show r1
         node: NodeName,
     },
     /// Moves the CAP and the replicas of a node to other nodes, one replica after the other. The node gets no new
-    /// replicas. VMs that run there stay. With --wait it succeeds once nobody needs the node for a replica, and says
+    /// replicas. VMs that run there stay. With --wait it returns once no replica depends on the node, and says
     /// whether the node may be switched off.
     Drain {
         /// The node's name. Example: landfall node drain r2 --wait
         node: NodeName,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<HOUR>,
     },
     /// Ends a drain, or the quarantine of a node that failed repeatedly: the node can get new replicas again. Replicas
     /// that were moved away stay where they are.
@@ -42,37 +43,45 @@ pub(crate) enum Verb {
         /// The node's name. Example: landfall node remove r2 --wait
         node: NodeName,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
     },
 }
-
-/// How long `node drain --wait` waits by default: a node's replicas are copied over the cluster's own network.
-const DRAIN_SECONDS: u64 = 3600;
-
-/// How long `--wait` waits for the other nodes by default.
-const WAIT_SECONDS: u64 = 60;
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<NodeStatus>>("/v1/nodes").await,
         Verb::Show { node } => session.read::<NodeDetail>(&route(&["nodes", node.as_str()])).await,
         Verb::Remove { node, waiting } => {
-            let wait = waiting.or(WAIT_SECONDS);
+            let wait = waiting.limit();
             let path = route(&["nodes", node.as_str()]) + &query(wait);
             let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
             session.print::<NodeRemoved>(&answer)
         }
         Verb::Drain { node, waiting } => {
-            let wait = waiting.or(DRAIN_SECONDS);
+            let wait = waiting.limit();
             let path = route(&["nodes", node.as_str(), "drain"]) + &query(wait);
             let answer = session.ask(Method::POST, &path, None::<&()>, wait, "moving replicas away").await?;
-            session.print::<NodeDrained>(&answer)
+            session.report(&answer, drained)
         }
         Verb::Restore { node } => {
             let path = route(&["nodes", node.as_str(), "restore"]);
             let answer = session.ask(Method::POST, &path, None::<&()>, None, "restoring").await?;
-            session.print::<NodeDrained>(&answer)
+            session.report(&answer, |_: NodeDrained| Summary::of(format!("{node} can get new replicas again.")))
         }
+    }
+}
+
+fn drained(drained: NodeDrained) -> Summary {
+    let NodeDrained { node, remaining, .. } = &drained;
+    let stay = remaining
+        .iter()
+        .filter_map(|left| Some(format!("The replica of {} stays: {}", left.name, left.stays.as_ref()?)));
+    let summary =
+        Summary::of(format!("{node} gets no new replicas, and has {} left.", counted(remaining.len(), "replica")))
+            .and(stay);
+    match switch_off(&drained) {
+        Some(advice) => summary.and([advice]).next(format!("when it is back, `landfall node restore {node}`")),
+        None => summary.next(format!("before you switch it off, `landfall node drain {node} --wait`")),
     }
 }
 
@@ -94,13 +103,13 @@ impl ToText for NodeDrained {
             text += &format!("\n{}", table.text(style));
         }
         match switch_off(self) {
-            Some(told) => text + "\n" + &told + "\n",
+            Some(advice) => text + "\n" + &advice + "\n",
             None => text,
         }
     }
 }
 
-/// What somebody who drained a node to switch it off wants to know; `None` while replicas are on their way.
+/// Whether a drained node may be switched off, in a sentence; `None` while its replicas are being moved.
 fn switch_off(drained: &NodeDrained) -> Option<String> {
     let node = &drained.node;
     let at: BTreeSet<&str> =

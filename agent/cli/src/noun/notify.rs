@@ -1,4 +1,4 @@
-//! `landfall notify`: delivers the agent's notices. A process apart, because mail programs fail in the agent's sandbox.
+//! `landfall notify`: delivers the agent's notices. It is a separate process, because mail programs fail in the agent's sandbox.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -22,14 +22,14 @@ use crate::table::printable;
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The pause while the agent does not answer.
 const AGENT_PAUSE: Duration = Duration::from_secs(5);
-/// How many polls are left out after a notice has reached nobody.
+/// How many polls are skipped after a notice has reached nobody.
 const RETRY_POLLS: u64 = 10;
 /// The most characters of a subject.
 const SUBJECT_MAX: usize = 200;
 
 #[derive(Debug, Args)]
 pub(crate) struct Notify {
-    /// Delivers one trial notice and ends. Default: off.
+    /// Delivers one test notice and ends. Default: off.
     #[arg(long)]
     test: bool,
     /// The program that gets each notice, if it exists: the subject as its argument, the text on its input, and both as
@@ -39,7 +39,7 @@ pub(crate) struct Notify {
 }
 
 pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (mut delivered, mut trouble) = (false, None);
+    let (mut delivered, mut last_failure) = (false, None);
     loop {
         let hook = std::path::absolute(&asked.hook).ok().filter(|hook| hook.exists());
         let poll = NoticePoll { hook: hook.is_some(), delivered, test: asked.test };
@@ -48,17 +48,17 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
             Ok(due) => due,
             Err(refusal) if asked.test => return Err(refusal.into()),
             Err(refusal) => {
-                if trouble.replace(refusal.code.clone()) != Some(refusal.code) {
+                if last_failure.replace(refusal.code.clone()) != Some(refusal.code) {
                     session.console().data(format!("waiting: {}\n", refusal.message).as_bytes())?;
                 }
-                // The answer that was lost may have had another notice: one too many is better than one too few.
+                // The lost answer may have had another notice. Repeating a notice is better than losing one.
                 delivered = false;
                 sleep(AGENT_PAUSE).await;
                 continue;
             }
         };
-        (delivered, trouble) = (false, None);
-        let Some(notice) = notice.map(local) else {
+        (delivered, last_failure) = (false, None);
+        let Some(notice) = notice.map(with_local_times) else {
             sleep(Duration::from_secs(again_seconds)).await;
             continue;
         };
@@ -71,7 +71,7 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
             }
         }
         if asked.test {
-            faults.extend((!delivered && faults.is_empty()).then(|| nobody(&asked.hook)));
+            faults.extend((!delivered && faults.is_empty()).then(|| no_recipient(&asked.hook)));
             return if faults.is_empty() { Ok(()) } else { Err(faults.into()) };
         }
         let priority = if std::env::var_os("JOURNAL_STREAM").is_some() { "<3>" } else { "" };
@@ -82,12 +82,12 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
     }
 }
 
-fn nobody(hook: &Path) -> Refusal {
+fn no_recipient(hook: &Path) -> Refusal {
     Refusal::new(Class::Failed, "nobody_to_notify", "nobody would be notified")
         .remedy(format!("run `landfall settings set notify_mail=ADDRESS`, or put a program at {}", hook.display()))
 }
 
-fn local(notice: Notice) -> Notice {
+fn with_local_times(notice: Notice) -> Notice {
     let style = Style { width: None, zone: Some(jiff::tz::TimeZone::system()) };
     let subject = printable(&style.times(&notice.subject)).chars().take(SUBJECT_MAX).collect();
     Notice { subject, text: style.times(&notice.text), ..notice }
@@ -112,7 +112,7 @@ async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Ve
     outcomes
 }
 
-/// Runs a program with `input`. What it says goes to this one's standard error.
+/// Runs a program with `input`. It inherits standard error.
 async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let run = async {
@@ -156,7 +156,10 @@ mod tests {
     fn a_name_cannot_add_a_header() {
         let mail = |subject: &str| {
             let level = landfall_api::shapes::doctor::Level::Ok;
-            message("a@b", &local(Notice { level, subject: subject.into(), text: String::new(), findings: Vec::new() }))
+            message(
+                "a@b",
+                &with_local_times(Notice { level, subject: subject.into(), text: String::new(), findings: Vec::new() }),
+            )
         };
         assert!(mail("x\nBcc: c@d").starts_with("To: a@b\nSubject: x\\nBcc: c@d\nAuto"));
         assert!(mail("Büro").starts_with("To: a@b\nSubject: =?UTF-8?B?QsO8cm8=?=\nAuto"));

@@ -10,10 +10,11 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::join::Invitation;
 
-use super::authorization::stopping;
-use crate::amount::{Waiting, duration};
+use crate::amount::{MINUTE, Waiting, duration};
+use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined, word};
 use landfall_api::client::route;
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
@@ -33,31 +34,28 @@ pub(crate) enum Verb {
         /// `ps` does not show it.
         code: String,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
     },
     /// Tells this cluster where a node of a paired cluster is now. Needed only if the nodes of both clusters got new
     /// addresses at the same time: otherwise the clusters notify each other automatically.
     Connect {
-        /// The peer's CAP.
-        cap: Fqdn,
-        /// The control address that a node of the peer announces now. Example: landfall peer connect
-        /// p-broker-cap.contoso.com 10.1.0.11:7443
+        /// The peer's name or CAP.
+        cap: PeerName,
+        /// The control address that a node of the peer announces now. Example: landfall peer connect Home
+        /// 10.1.0.11:7443
         address: SocketAddr,
     },
     /// Lists the clusters that this one is paired with.
     List,
     /// Removes a peer. Its nodes are refused immediately, and replication with it stops. On a terminal it asks first.
     Remove {
-        /// The peer's CAP. Example: landfall peer remove p-broker-cap.contoso.com
-        cap: Fqdn,
+        /// The peer's name or CAP. Example: landfall peer remove Home
+        cap: PeerName,
         /// Does not ask. Default: off.
         #[arg(long)]
         yes: bool,
     },
 }
-
-/// How long `--wait` waits for both member lists by default.
-const WAIT_SECONDS: u64 = 60;
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
@@ -67,21 +65,21 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.print::<PeerInvited>(&answer)?;
             let expires_at = answer.shape::<PeerInvited>()?.expires_at;
             session.console().hint(&format!(
-                "The code is valid for one cluster until {expires_at}. Run there: landfall peer accept CODE"
+                "The code is valid for one cluster until {expires_at}. Run there: `landfall peer accept CODE`"
             ));
             Ok(())
         }
         Verb::Accept { code, waiting } => {
-            let wait = waiting.or(WAIT_SECONDS);
+            let wait = waiting.limit();
             let code = session.console().secret(code)?;
             let request = PeerAccept { code, wait_seconds: wait };
             let answer = session.ask(Method::POST, "/v1/peers", Some(&request), wait, "pairing").await?;
-            session.print::<PeerStatus>(&answer)
+            session.report(&answer, paired)
         }
         Verb::Connect { cap, address } => {
-            let known = session.ask(Method::GET, "/v1/peers", None::<&()>, None, "connecting").await?;
-            let known = known.shape::<Vec<PeerStatus>>()?.into_iter().find(|peer| peer.cap == cap);
-            let peer = known.ok_or_else(|| {
+            let cap = cap.paired_cap("cap", session).await?;
+            let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await?;
+            let peer = peers.into_iter().find(|peer| peer.cap == cap).ok_or_else(|| {
                 Refusal::not_found("peer", cap.as_str()).remedy("`landfall peer list` shows the paired clusters")
             })?;
             // The peer knows this node by its key, as a member of a cluster that it is paired with.
@@ -89,28 +87,41 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let code = invitation::to_text(Purpose::Pair, &invitation)?;
             let request = PeerAccept { code, wait_seconds: None };
             let answer = session.ask(Method::POST, "/v1/peers", Some(&request), None, "connecting").await?;
-            session.print::<PeerStatus>(&answer)
+            session.report(&answer, |PeerStatus { cluster, cap, .. }| {
+                Summary::of(format!("This cluster is connected to {cluster} ({cap}) again."))
+            })
         }
         Verb::List => session.read::<Vec<PeerStatus>>("/v1/peers").await,
         Verb::Remove { cap, yes } => {
+            let cap = cap.paired_cap("cap", session).await?;
             if !yes && session.console().can_ask() {
                 confirm(&cap, session).await?;
             }
             let path = route(&["peers", cap.as_str()]);
             let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "removing").await?;
-            session.print::<PeerRemoved>(&answer)
+            session.report(&answer, |PeerRemoved { cap, stopped }| {
+                let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
+                Summary::of(format!("{cap} is no longer a peer of this cluster."))
+                    .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
+            })
         }
     }
 }
 
-/// Asks whether a peer is to go, and names the VMs whose replication with it stops.
+fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
+    // `authorization add` would take a name with a dot for a CAP, and any command one with a leading hyphen for a flag.
+    let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
+    let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
+    Summary::of(format!("This cluster is paired with {cluster} ({cap}).")).next(format!(
+        "each site that keeps replicas allows the other one; here that is `landfall authorization add {peer}`"
+    ))
+}
+
+/// Asks for a confirmation of a peer's removal, and names the VMs whose replication with it stops.
 async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
     let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
-    let with_it = vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| vm.name.as_str());
-    let stops = match with_it.collect::<Vec<_>>().as_slice() {
-        [] => "No VM is replicated with it.".to_owned(),
-        vms => stopping(vms),
-    };
+    let names = vm_names(vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| &vm.name));
+    let stops = names.map_or("No VM is replicated with it.".to_owned(), |vms| format!("Replication stops for {vms}."));
     Ok(session.console().confirm(&format!("{stops} Remove the peer {cap}?"))?)
 }
 

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::message::control::PointState;
-use landfall_proto::{Class, Refusal};
 
-use crate::amount::{Waiting, bytes, timeout};
+use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::{Summary, vm_argument};
 use crate::table::{Facts, Table, ToText, joined, or_dash, word};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
@@ -23,13 +23,13 @@ use landfall_api::shapes::vm::VmSelector;
 pub(crate) enum Verb {
     /// Lists the recovery points of a VM, oldest first.
     List {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Writes each disk of a recovery point to a raw image, such as DIR/vda.raw, and verifies it against the point's
     /// root hash. DIR is a folder of the node that receives the replica, which the answer names.
     Export {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT")]
@@ -43,17 +43,18 @@ pub(crate) enum Verb {
     /// Reads a recovery point on every node that has it, and verifies every byte against its hashes. Without --wait it
     /// only starts the work. Run it again to see the progress.
     Verify {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT")]
         point: Option<u64>,
+        // Enough for a terabyte at 100 MB/s.
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<{ 3 * HOUR }>,
     },
     /// Shows which bytes of each disk differ between two recovery points, in blocks of 4 KiB.
     Diff {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The first point, by its number in `point list`.
         from: u64,
@@ -66,36 +67,35 @@ pub(crate) enum Verb {
     },
 }
 
-/// How long a point may take to be read: a terabyte at 100 MB/s.
-const VERIFY_WAIT_SECONDS: u64 = 3 * 3600;
-
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List { vm } => session.read::<Vec<PointStatus>>(&route(&["vms", &vm.to_string(), "points"])).await,
         Verb::Export { vm, point, timeout, dir } => {
-            // The agent has its own working directory.
-            let dir = std::path::absolute(&dir).map_err(|error| {
-                let message = format!("{}: {error}", dir.display());
-                Refusal::new(Class::Usage, "invalid_value", message).field("dir")
-            })?;
             let path = route(&["vms", &vm.to_string(), "points", "export"]);
-            let request = PointExport { point, dir, wait_seconds: timeout };
-            let answer = match timeout {
-                Some(_) => session.ask(Method::POST, &path, Some(&request), timeout, "exporting").await?,
-                None => session.ask_without_limit(Method::POST, &path, &request, "exporting").await?,
-            };
-            session.print::<PointExported>(&answer)
+            let request = PointExport { point, dir: folder(&dir)?, wait_seconds: timeout };
+            let answer = session.ask_to_end(Method::POST, &path, Some(&request), timeout, "exporting").await?;
+            session.report(&answer, |PointExported { point, node, files, .. }| {
+                let at = node.map_or_else(String::new, |node| format!(" on {node}"));
+                let files = files.iter().map(|file| format!("{} ({})", file.path.display(), bytes(file.bytes)));
+                Summary::of(format!("Point {point} of {vm} is exported and verified{at}:")).each("  ", files)
+            })
         }
         Verb::Verify { vm, point, waiting } => {
-            let request = PointVerify { point, wait_seconds: waiting.or(VERIFY_WAIT_SECONDS) };
+            let request = PointVerify { point, wait_seconds: waiting.limit() };
             let path = route(&["vms", &vm.to_string(), "points", "verify"]);
             let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, "verifying").await?;
-            session.print::<PointProof>(&answer)
+            session.report(&answer, |PointProof { uuid, point, bytes: size, copies, .. }| {
+                let is_reading = copies.iter().any(|copy| copy.verified_at.is_none() && copy.fault.is_none());
+                let wait = format!("`landfall point verify {} --point {point} --wait`", vm_argument(&vm, uuid));
+                Summary::of(format!("Point {point} of {vm} ({}):", bytes(size)))
+                    .each("  ", copies.iter().map(copy))
+                    .each("Next: ", is_reading.then_some(wait))
+            })
         }
         Verb::Diff { vm, from, to, limit } => {
             let path = route(&["vms", &vm.to_string(), "points", "diff"]);
             let request = PointDiff { from, to, limit };
-            let answer = session.ask_without_limit(Method::POST, &path, &request, "comparing").await?;
+            let answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "comparing").await?;
             session.print::<PointDifference>(&answer)
         }
     }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use landfall_proto::{Class, Refusal};
 
-use crate::amount::{bytes, timeout};
+use crate::amount::{bytes, folder, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::{Summary, vm_argument};
 use crate::table::{Table, ToText};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
 /// The arguments of both verbs.
 #[derive(Debug, Args)]
 pub(crate) struct SeedArguments {
-    /// The UUID or name of the VM.
+    /// The VM's name, its UUID, or the first 8 digits of that.
     vm: VmSelector,
     /// How long to wait at most (s, m, h, d). Default: no limit. Example: --timeout 2h
     #[arg(long, value_name = "DURATION", value_parser = timeout)]
@@ -42,18 +42,21 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Export(given) => (SeedAction::Export, given, "writing the seed"),
         Verb::Import(given) => (SeedAction::Import, given, "importing the seed"),
     };
-    // The agent has its own working directory.
-    let dir = std::path::absolute(&given.dir).map_err(|error| {
-        let message = format!("{}: {error}", given.dir.display());
-        Refusal::new(Class::Usage, "invalid_value", message).field("dir")
-    })?;
     let path = route(&["vms", &given.vm.to_string(), "seed"]);
-    let request = SeedRequest { action, dir, wait_seconds: given.timeout };
-    let answer = match given.timeout {
-        Some(_) => session.ask(Method::POST, &path, Some(&request), given.timeout, doing).await?,
-        None => session.ask_without_limit(Method::POST, &path, &request, doing).await?,
-    };
-    session.print::<Seeded>(&answer)
+    let request = SeedRequest { action, dir: folder(&given.dir)?, wait_seconds: given.timeout };
+    let answer = session.ask_to_end(Method::POST, &path, Some(&request), given.timeout, doing).await?;
+    session.report(&answer, |Seeded { uuid, node, taken_at, .. }| {
+        let (name, vm) = (&given.vm, vm_argument(&given.vm, uuid));
+        match action {
+            SeedAction::Export => Summary::of(format!(
+                "The disks of {name}, as of {taken_at}, are on {node} in {}",
+                request.dir.display()
+            ))
+            .next(format!("carry that folder to the replica's site, and run there `landfall vm seed import {vm} DIR`")),
+            SeedAction::Import => Summary::of(format!("{node} has imported the disks of {name}, as of {taken_at}."))
+                .next(format!("at the VM's site, `landfall vm resume {vm}` sends what has changed since")),
+        }
+    })
 }
 
 impl ToText for Seeded {

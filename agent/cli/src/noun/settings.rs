@@ -8,9 +8,10 @@ use landfall_proto::id::Revision;
 use landfall_proto::{Class, Refusal};
 use serde_json::Value;
 
-use crate::amount::Waiting;
+use crate::amount::{MINUTE, Waiting};
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::Summary;
 use crate::table::{Table, ToText, or_dash};
 use landfall_api::shapes::settings::{Settings, SettingsRevision, SettingsSet};
 
@@ -24,7 +25,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "REV")]
         expect: Option<u64>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
         /// New values; KEY= returns a setting to its default. Example: replication_enabled=true node_down_after=10s
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
         settings: Vec<(String, Option<String>)>,
@@ -41,9 +42,6 @@ pub(crate) enum Verb {
 
 /// The settings whose times are meant in the cluster's time zone.
 const IN_TIME_ZONE: [&str; 2] = ["auto_resync", "bandwidth_limit"];
-
-/// How long `--wait` waits for every node's VM service by default.
-const WAIT_SECONDS: u64 = 60;
 
 fn assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
     match text.split_once('=') {
@@ -63,12 +61,16 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                     return Err(Refusal::new(Class::Usage, "given_twice", message).field(&key).into());
                 }
             }
-            let wait = waiting.or(WAIT_SECONDS);
+            let wait = waiting.limit();
             let expect = expect.map(Revision::from_number);
             let request = SettingsSet { settings: changes, expect, wait_seconds: wait };
             let doing = "waiting for every node's VM service";
             let answer = session.ask(Method::PATCH, "/v1/settings", Some(&request), wait, doing).await?;
-            session.print::<Settings>(&answer)
+            session.report(&answer, |now: Settings| {
+                let changed = request.settings.keys().map(|key| format!("{key} = {}", value(&now, key)));
+                Summary::of(format!("The settings of this cluster are saved (revision {}):", now.revision))
+                    .each("  ", changed)
+            })
         }
         Verb::History => session.read::<Vec<SettingsRevision>>("/v1/settings/history").await,
         Verb::Watch { from } => watch(from, session).await,
@@ -91,7 +93,7 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
             Err(refusal) => break refusal,
         }
     };
-    // A refusal with its own remedy keeps it.
+    // Only a lost connection gets this remedy; other refusals keep their own.
     let remedy = reached.map_or("run `landfall settings watch` again".to_owned(), |reached| {
         format!("continue with `landfall settings watch --from {reached}`")
     });
@@ -101,15 +103,19 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
 impl ToText for Settings {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["SETTING", "VALUE"]);
-        // An agent of an older version knows no other zone.
-        let zone = self.settings.get("time_zone").map_or_else(|| "UTC".to_owned(), plain);
-        for (key, value) in &self.settings {
-            let value = plain(value);
-            let has_times = IN_TIME_ZONE.contains(&key.as_str()) && value.contains(':');
-            table.row([key.clone(), if has_times { format!("{value} ({zone})") } else { value }]);
+        for key in self.settings.keys() {
+            table.row([key.clone(), value(self, key)]);
         }
         format!("revision {}\n\n{}", self.revision, table.text(style))
     }
+}
+
+/// The value of a setting, with the time zone if it has times of day.
+fn value(Settings { settings, .. }: &Settings, key: &str) -> String {
+    // An agent of 0.1.0 knows only UTC.
+    let zone = settings.get("time_zone").map_or_else(|| "UTC".to_owned(), plain);
+    let value = or_dash(settings.get(key).map(plain));
+    if IN_TIME_ZONE.contains(&key) && value.contains(':') { format!("{value} ({zone})") } else { value }
 }
 
 /// A setting as it is written on the command line.
@@ -157,12 +163,12 @@ mod tests {
             settings.extend(zone.map(|zone| ("time_zone".to_owned(), json!(zone))));
             Settings { revision: Revision::from_number(1), settings }.text(&Style::default())
         };
-        let told = shown(Some("America/New_York"), "08:00-18:00=5, else=50");
+        let text = shown(Some("America/New_York"), "08:00-18:00=5, else=50");
         assert!(
-            told.contains("18:30-06:00 (America/New_York)") && told.contains("else=50 (America/New_York)"),
-            "{told}"
+            text.contains("18:30-06:00 (America/New_York)") && text.contains("else=50 (America/New_York)"),
+            "{text}"
         );
-        assert!(told.contains("09:00\n"), "{told}");
+        assert!(text.contains("09:00\n"), "{text}");
         let older = shown(None, "unlimited");
         assert!(older.contains("18:30-06:00 (UTC)") && older.contains("unlimited\n"), "{older}");
     }

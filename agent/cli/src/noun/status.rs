@@ -1,30 +1,32 @@
-//! `landfall status` and `landfall web`: the whole at a glance.
+//! `landfall status` and `landfall web`: the site at a glance.
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::loss;
+use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
+use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde::Serialize;
 
+use super::vm_brief::phase_words;
 use crate::amount::seconds;
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::table::{Facts, ToText, joined, or_dash, word};
 
-/// Everything that is asked for.
+/// The answers that `status` and `check` are made of.
 #[derive(Serialize)]
-pub(super) struct Whole {
+pub(super) struct Overview {
     pub cluster: ClusterStatus,
     pub peers: Vec<PeerStatus>,
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
 }
 
-impl Whole {
+impl Overview {
     /// Takes less than the ten seconds that monitoring programs allow.
     pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
         let (cluster, peers, vms, doctor) = tokio::try_join!(
@@ -51,11 +53,11 @@ impl Whole {
 }
 
 pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), Ended> {
-    let whole = Whole::fetch(session).await?;
-    session.show(&whole)
+    let overview = Overview::fetch(session).await?;
+    session.show(&overview)
 }
 
-impl ToText for Whole {
+impl ToText for Overview {
     fn text(&self, style: &Style) -> String {
         let Self { cluster, peers, vms, doctor } = self;
         let away = cluster.members.iter().filter(|member| member.state != NodeState::Up);
@@ -83,20 +85,18 @@ impl ToText for Whole {
     }
 }
 
-/// How many VMs there are of each kind. One that is failed over is neither sent nor received.
-fn counted(vms: &[VmStatus]) -> String {
-    use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
-    let (mut sent, mut received, mut idle, mut failed_over) = (0, 0, 0, 0);
-    for vm in vms {
-        match vm.state {
-            Disabled => idle += 1,
-            PreparedForFailover | FailedOverWaitingCompletion | FailedOver => failed_over += 1,
-            _ if vm.role == VmRole::Primary => sent += 1,
-            _ => received += 1,
+/// How many VMs are in each phase. An agent of 0.1.0 reports no phases, so it gets only the total.
+pub(crate) fn counted(vms: &[VmStatus]) -> String {
+    let Some(phases) = vms.iter().map(|vm| vm.phase).collect::<Option<Vec<_>>>() else { return vms.len().to_string() };
+    let mut counts =
+        Vec::from([Phase::Sending, Phase::Receiving, Phase::Unprotected].map(|phase| (phase_words(phase), 0)));
+    for words in phases.into_iter().map(phase_words) {
+        match counts.iter_mut().find(|(counted, _)| *counted == words) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((words, 1)),
         }
     }
-    let more = if failed_over > 0 { format!(", {failed_over} failed over") } else { String::new() };
-    format!("{sent} sent, {received} received, {idle} not replicated{more}")
+    joined(&counts.iter().map(|(words, count)| format!("{count} {words}")).collect::<Vec<_>>())
 }
 
 pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -105,7 +105,7 @@ pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ende
     session.console().data(format!("{}\n", page.address).as_bytes())?;
     let tunnel = format!("ssh -L {0}:127.0.0.1:{0} {1}", page.port, cluster.node);
     session.console().hint(&format!(
-        "Whoever has this address can do all that you can. From another machine: `{tunnel}`. Ctrl-C ends it."
+        "Anybody with this address can do all that you can. From another machine: `{tunnel}`. Ctrl-C ends it."
     ));
     match page.serve().await {}
 }

@@ -6,6 +6,7 @@ use hyper::Method;
 use crate::amount::bytes;
 use crate::session::{Ended, Session};
 use crate::style::Style;
+use crate::summary::Summary;
 use crate::table::{Table, ToText, joined, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredState};
@@ -13,11 +14,11 @@ use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the replicas that have files on the nodes of this cluster, the largest first, also those whose replication has
-    /// ended.
+    /// Lists the replicas that have files on the nodes of this cluster, largest first, including those whose replication
+    /// has ended.
     List,
-    /// Removes the files of a replica whose replication has ended from this node, with all its recovery points. What the
-    /// cluster needs is refused. On a terminal it asks first.
+    /// Removes the files of a replica whose replication has ended from this node, with all its recovery points. A replica
+    /// that is in use is refused. On a terminal it asks first.
     Remove {
         /// The UUID of the VM, or its name as `storage list` shows it.
         vm: VmSelector,
@@ -36,8 +37,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 session.console().confirm(&question)?;
             }
             let path = route(&["storage", &vm.to_string()]);
-            let answer = session.ask_to_end(Method::DELETE, &path, "removing").await?;
-            session.print::<StorageRemoved>(&answer)
+            let answer = session.ask_to_end(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+            session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
+                Summary::of(format!(
+                    "The replica of {vm} is removed from {node}. That has freed {}.",
+                    bytes(freed_bytes)
+                ))
+            })
         }
     }
 }
@@ -64,7 +70,7 @@ impl ToText for StorageList {
         if self.not_asked.is_empty() {
             return table.text(style);
         }
-        // An agent of an older version only names the others.
+        // An agent of 0.1.0 lists only its own files, and names the other nodes.
         let others = if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
         format!(
             "{}\nThe files on these nodes are not listed; run `landfall storage list` there: {}\n",

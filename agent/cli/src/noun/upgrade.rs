@@ -61,7 +61,7 @@ fn of_quorum(cluster: &ClusterStatus) -> Remark {
         (Some(away), false) => (Level::Critical, format!("{} is away: without {me} there is no majority", away.node)),
         (Some(away), true) => (Level::Warning, format!("{} is away: wait until it is back", away.node)),
         (None, true) => (Level::Ok, format!("every member answers, and a majority stays without {me}")),
-        // No waiting would change that.
+        // Waiting would not help, so this is no warning.
         (None, false) => (
             Level::Ok,
             format!("every member answers; with fewer than three voters, the broker pauses while {me} restarts"),

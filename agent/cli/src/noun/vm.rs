@@ -3,11 +3,15 @@
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis};
+use landfall_proto::id::{DiskTarget, NodeName, UnixMillis};
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use crate::amount::{Start, Waiting, duration, query};
+use super::vm_brief;
+use crate::amount::{HOUR, MINUTE, Start, Waiting, duration, query};
+use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
+use crate::summary::{Summary, vm_argument};
+use crate::table::word;
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
@@ -20,19 +24,19 @@ use landfall_api::shapes::vm_set::VmSet;
 pub(crate) enum Verb {
     /// Lists the VMs of this cluster, primaries and replicas.
     List,
-    /// Shows one VM with all details of its replication.
+    /// Shows how one VM and its replication are. --wide shows every detail.
     Show {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Starts a VM on the node that has it. Only a failover starts a replica.
     Start {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Asks the guest of a VM to shut down, and waits up to two minutes for that.
     Stop {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         #[arg(required_unless_present = "all")]
         vm: Option<VmSelector>,
         /// Stops all VMs of this node. Default: off.
@@ -41,18 +45,17 @@ pub(crate) enum Verb {
     },
     /// Shows the node that receives the replica of a VM.
     Locate {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Starts the replication of a VM of this cluster to another cluster.
     Enable {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The other cluster's CAP, or a standalone server's FQDN. It must be a name, not an IP address. Example: --to
-        /// r-broker-cap.contoso.com
-        #[arg(long, value_name = "CAP", value_parser = replication_target)]
-        to: Fqdn,
-        /// The time between change sets: 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: 300. Example:
+        /// The paired cluster, by its name or its CAP; `peer list` shows both. Example: --to Away
+        #[arg(long, value_name = "CAP", value_parser = target)]
+        to: PeerName,
+        /// How often changes are sent: every 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: 300. Example:
         /// --frequency 30
         #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
         #[arg(default_value_if("untracked", "true", "900"))]
@@ -60,20 +63,20 @@ pub(crate) enum Verb {
         /// How many older recovery points to keep besides the newest, 0 to 24. Default: 0. Example: --recovery-points 4
         #[arg(long, value_name = "COUNT", default_value = "0", hide_default_value = true, value_parser = points)]
         recovery_points: RecoveryPoints,
-        /// When the initial copy starts, at most seven days from now: an RFC 3339 time, or + and a duration. Default:
+        /// When the first copy starts, at most seven days from now: an RFC 3339 time, or + and a duration. Default:
         /// immediately. Example: --start +8h
         #[arg(long, value_name = "TIME")]
         start: Option<Start>,
         /// The bandwidth limit of this VM's replication in Mbit/s, or a weekly schedule of limits in the cluster's time zone. Default:
         /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
-        #[arg(long, value_name = "MBIT", value_parser = limit)]
+        #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
         limit: Option<Bandwidth>,
         /// A disk that is not replicated, by its target. Repeat the option for more disks. The replica does not have
         /// this disk: create it anew after a failover. Default: all disks are replicated. Example: --exclude vdb
         #[arg(long, value_name = "DISK")]
         exclude: Vec<DiskTarget>,
-        /// The VM has moved here from another cluster: this one takes its replica over, with its recovery points, and the
-        /// other one may no longer send. Default: off.
+        /// For a VM that has moved here from another cluster: takes over its replica and recovery points. That cluster
+        /// may no longer send. Default: off.
         #[arg(long)]
         take_over: bool,
         /// Accepts raw disks of a libvirt VM above 8 GiB. They are read whole every 900 seconds, and the VM cannot migrate
@@ -81,19 +84,19 @@ pub(crate) enum Verb {
         #[arg(long)]
         untracked: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<HOUR>,
     },
     /// Changes the replication options of a VM while replication continues. Run it in the primary's cluster. Options
     /// that are not given stay unchanged.
     Set {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The bandwidth limit of this VM's replication in Mbit/s, or a weekly schedule of limits in the cluster's time zone. `unlimited`
         /// removes the limit. Takes effect immediately. Default: unchanged. Example: --limit "08:00-18:00=5,
         /// else=unlimited"
-        #[arg(long, value_name = "MBIT", value_parser = limit)]
+        #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
         limit: Option<Bandwidth>,
-        /// The time between change sets: 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: unchanged.
+        /// How often changes are sent: every 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: unchanged.
         /// Example: --frequency 30
         #[arg(long, value_name = "SECONDS", value_parser = frequency)]
         frequency: Option<Frequency>,
@@ -107,54 +110,47 @@ pub(crate) enum Verb {
     /// once it answers. If the VM runs here after a completed failover and the other site does not answer, the VM
     /// becomes this cluster's own and keeps running.
     Disable {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<MINUTE>,
     },
     /// Pauses the replication of a VM on this side until `vm resume`. The VM keeps running, and its changes are sent
     /// afterwards.
     Pause {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
-    /// Resumes the replication of a VM. If it is not paused but its initial copy is scheduled for later, the copy
+    /// Resumes the replication of a VM. If it is not paused but its first copy is scheduled for later, the copy
     /// starts immediately.
     Resume {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Compares the disks of both sides immediately and sends what differs. Run it in the primary's cluster.
     Resync {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Resets the statistics of the current monitoring window. Run it in the primary's cluster.
     ResetStatistics {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
     /// Moves the replica of a VM to another node of this cluster while replication continues.
     Move {
-        /// The UUID or name of the VM.
+        /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
         /// The new node. Example: --to r2
         #[arg(long, value_name = "NODE")]
         to: NodeName,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: Waiting<{ 15 * MINUTE }>,
     },
-    /// Carries the initial copy on a portable disk instead of sending it over the network.
+    /// Carries the first copy on a portable disk instead of sending it over the network.
     #[command(subcommand)]
     Seed(super::seed::Verb),
 }
-
-/// How long `--wait` waits for the first recovery point by default: an hour for the initial copy.
-const ENABLE_WAIT_SECONDS: u64 = 3600;
-/// How long `--wait` waits by default until the other cluster has ended replication.
-const DISABLE_WAIT_SECONDS: u64 = 60;
-/// How long `--wait` waits by default until the other node has the replica's files: 15 minutes.
-const MOVE_WAIT_SECONDS: u64 = 900;
 
 fn now() -> UnixMillis {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -162,14 +158,15 @@ fn now() -> UnixMillis {
 }
 
 fn frequency(text: &str) -> Result<Frequency, Refusal> {
-    // A bare number is seconds, as it always was.
+    // A bare number is seconds.
     let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(duration(text).ok()?.as_secs()).ok());
     let wrong = || Refusal::invalid("frequency", text, "use 30, 300 or 900 seconds, such as 300 or 5m");
     Frequency::try_from(seconds.ok_or_else(wrong)?)
 }
 
-fn limit(text: &str) -> Result<Bandwidth, Refusal> {
-    Bandwidth::parse(text)
+fn target(text: &str) -> Result<PeerName, Refusal> {
+    // An IP address has the form of a cluster's name, but gets the refusal that explains it.
+    if text.parse::<std::net::IpAddr>().is_ok() { replication_target(text).map(PeerName::Cap) } else { text.parse() }
 }
 
 fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
@@ -179,78 +176,123 @@ fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
     )
 }
 
+fn at(vm: &VmSelector, verb: &[&str]) -> String {
+    route(&[&["vms", &vm.to_string()], verb].concat())
+}
+
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let at = |vm: VmSelector, verb: &[&str]| route(&[&["vms", &vm.to_string()], verb].concat());
     match verb {
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
-        Verb::Show { vm } => session.read::<VmDetail>(&at(vm, &[])).await,
-        Verb::Start { vm } => power(session, &at(vm, &["start"]), "starting").await,
-        Verb::Stop { vm: Some(vm), .. } => power(session, &at(vm, &["stop"]), "waiting for the guest").await,
+        Verb::Show { vm } => session.read::<VmDetail>(&at(&vm, &[])).await,
+        Verb::Start { vm } => power(session, &at(&vm, &["start"]), "starting").await,
+        Verb::Stop { vm: Some(vm), .. } => power(session, &at(&vm, &["stop"]), "waiting for the guest").await,
         Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
-        Verb::Locate { vm } => session.read::<VmLocation>(&at(vm, &["location"])).await,
+        Verb::Locate { vm } => session.read::<VmLocation>(&at(&vm, &["location"])).await,
         Verb::Enable { vm, to, frequency, recovery_points, start, limit, exclude, take_over, untracked, waiting } => {
-            let wait = waiting.or(ENABLE_WAIT_SECONDS);
-            let (frequency_seconds, start_at) = (frequency, start.map(|start| start.at(now())));
-            let wait_seconds = wait;
             let request = VmEnable {
-                to,
-                frequency_seconds,
+                to: to.paired_cap("to", session).await?,
+                frequency_seconds: frequency,
                 recovery_points,
-                start_at,
+                start_at: start.map(|start| start.at(now())),
                 limit,
                 exclude,
                 take_over,
                 untracked,
-                wait_seconds,
+                wait_seconds: waiting.limit(),
             };
-            session.copying = Some(at(vm.clone(), &[]));
-            let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
-            let answer = session.ask(Method::PUT, &path, Some(&request), wait, doing).await?;
-            session.print::<VmDetail>(&answer)
+            session.watch(at(&vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
+            let (path, doing) = (at(&vm, &["replication"]), "waiting for the first recovery point");
+            let answer = session.ask(Method::PUT, &path, Some(&request), request.wait_seconds, doing).await?;
+            session.report(&answer, |detail| enabled(&vm, &request, &detail))
         }
         Verb::Set { vm, limit, frequency, recovery_points } => {
-            let request = VmSet { frequency_seconds: frequency, recovery_points, limit };
-            let answer = session
-                .ask(Method::PATCH, &at(vm, &["replication"]), Some(&request), None, "changing replication")
-                .await?;
-            session.print::<VmDetail>(&answer)
+            let (path, request) =
+                (at(&vm, &["replication"]), VmSet { frequency_seconds: frequency, recovery_points, limit });
+            let answer = session.ask(Method::PATCH, &path, Some(&request), None, "changing replication").await?;
+            session.report(&answer, |vm: VmDetail| {
+                Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)))
+            })
         }
         Verb::Disable { vm, waiting } => {
-            let wait = waiting.or(DISABLE_WAIT_SECONDS);
-            let path = at(vm, &["replication"]) + &query(wait);
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "disabling").await?;
-            session.print::<VmDisabled>(&answer)
+            let path = at(&vm, &["replication"]) + &query(waiting.limit());
+            let answer = session.ask(Method::DELETE, &path, None::<&()>, waiting.limit(), "disabling").await?;
+            session.report(&answer, |ended| disabled(&vm, ended))
         }
         Verb::Move { vm, to, waiting } => {
-            let wait = waiting.or(MOVE_WAIT_SECONDS);
-            let doing = format!("moving the replica to {to}");
-            let request = VmMove { to: to.clone(), wait_seconds: wait };
-            let answer = session.ask(Method::POST, &at(vm, &["move"]), Some(&request), wait, &doing).await?;
-            if answer.shape::<VmLocation>()?.node != to {
-                session
-                    .console()
-                    .hint(&format!("The move to {to} has started. `landfall vm locate` shows when it is complete."));
-            }
-            session.print::<VmLocation>(&answer)
+            move_replica(&vm, VmMove { to, wait_seconds: waiting.limit() }, session).await
         }
-        Verb::Pause { vm } => change(session, Method::POST, &at(vm, &["pause"]), "pausing").await,
-        Verb::Resume { vm } => change(session, Method::POST, &at(vm, &["resume"]), "resuming").await,
-        Verb::Resync { vm } => change(session, Method::POST, &at(vm, &["resync"]), "requesting a comparison").await,
+        Verb::Pause { vm } => {
+            let answer = session.ask(Method::POST, &at(&vm, &["pause"]), None::<&()>, None, "pausing").await?;
+            session.report(&answer, |VmDetail { status, .. }| {
+                Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
+                    .next(format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid)))
+            })
+        }
+        Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,
+        Verb::Resync { vm } => {
+            let done =
+                "both sides are compared now, and what differs is sent. `landfall vm list` shows when that is done";
+            change(session, Method::POST, &at(&vm, &["resync"]), done).await
+        }
         Verb::ResetStatistics { vm } => {
-            change(session, Method::DELETE, &at(vm, &["statistics"]), "resetting statistics").await
+            change(session, Method::DELETE, &at(&vm, &["statistics"]), "the statistics are reset").await
         }
         Verb::Seed(verb) => super::seed::run(verb, session).await,
     }
 }
 
-/// Requests a change that takes no arguments, and prints the VM's new state.
-async fn change(session: &mut Session<'_>, method: Method, path: &str, doing: &str) -> Result<(), Ended> {
-    let answer = session.ask(method, path, None::<&()>, None, doing).await?;
-    session.print::<VmDetail>(&answer)
+fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
+    let (status, to) = (&vm.status, &request.to);
+    let summary = Summary::of(format!("{} replicates to {to}, {}.", status.name, vm_brief::options(vm)));
+    let summary = summary.each("Note: ", &vm.notes);
+    match (status.last_point_at, vm.starts_at) {
+        (Some(_), _) => summary.and(["Its first recovery point is complete."]).next(format!(
+            "try it at the other site: `landfall failover test {} --wait`",
+            vm_argument(typed, status.uuid)
+        )),
+        (None, Some(start)) => summary.and([format!("It is protected after its first copy, which starts {start}.")]),
+        (None, None) => {
+            summary.and(["It is protected after its first copy: `landfall vm list` shows how far that is."])
+        }
+    }
+}
+
+fn disabled(typed: &VmSelector, VmDisabled { uuid, name, replica_left, ends_by_itself }: VmDisabled) -> Summary {
+    let vm = vm_argument(typed, uuid);
+    let left = replica_left.map(|why| {
+        let then = if ends_by_itself { "It ends its side once it answers; to do that now" } else { "To end its side" };
+        format!("the other site still has the replica: {why}. {then}, run there `landfall vm disable {vm}`")
+    });
+    Summary::of(format!("Replication of {name} has ended. No file was removed."))
+        .each("Warning: ", left)
+        .next(format!("to free the space, on each node that kept the replica: `landfall storage remove {vm}`"))
+}
+
+async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), Ended> {
+    let (path, to) = (at(vm, &["move"]), &request.to);
+    let doing = format!("moving the replica to {to}");
+    let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, &doing).await?;
+    let begun = (answer.shape::<VmLocation>()?.node != *to)
+        .then(|| format!("The move to {to} has started. `landfall vm locate` shows when it is complete."));
+    if let Some(begun) = begun.as_ref().filter(|_| !session.is_brief()) {
+        session.console().hint(begun);
+    }
+    session.report(&answer, |_: VmLocation| {
+        Summary::of(begun.unwrap_or_else(|| format!("The replica of {vm} is on {to} now.")))
+    })
+}
+
+/// Requests a change that takes no arguments; `done` says what has happened.
+async fn change(session: &mut Session<'_>, method: Method, path: &str, done: &str) -> Result<(), Ended> {
+    let answer = session.ask(method, path, None::<&()>, None, "waiting for the agent").await?;
+    session.report(&answer, |vm: VmDetail| Summary::of(format!("{}: {done}.", vm.status.name)))
 }
 
 async fn power(session: &mut Session<'_>, path: &str, doing: &str) -> Result<(), Ended> {
     let wait = WaitSeconds::try_from(landfall_vm::service::STOP_DEADLINE.as_secs()).ok();
     let answer = session.ask(Method::POST, path, None::<&()>, wait, doing).await?;
-    session.print::<Vec<VmPower>>(&answer)
+    session.report(&answer, |vms: Vec<VmPower>| {
+        let mut lines = vms.iter().map(|vm| format!("{} is {} on {}.", vm.name, word(&vm.vm_state), vm.node));
+        Summary::of(lines.next().unwrap_or_else(|| "No VM runs on this node.".to_owned())).and(lines)
+    })
 }

@@ -1,10 +1,10 @@
-//! VMs as text for people.
+//! VMs as text, in full. `vm_brief` has the short form for a terminal.
 
+use super::vm_brief::{self, health, other_fault};
 use crate::amount::{bytes, progress, seconds};
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::loss;
 use landfall_api::shapes::reading::{DiskReading, FreezeStatus};
 use landfall_api::shapes::vm::{
@@ -44,22 +44,17 @@ impl ToText for VmLocation {
     }
 }
 
-impl ToText for VmStatus {
-    fn text(&self, style: &Style) -> String {
-        facts(self).text(style)
-    }
-}
-
 impl ToText for Vec<VmStatus> {
     fn text(&self, style: &Style) -> String {
         let mut table =
             Table::new(["NAME", "ROLE", "STATE", "HEALTH", "PRIMARY", "REPLICA", "IN SYNC", "LAG", "RPO", "UUID"]);
         for vm in self {
+            let is_blank = style.is_brief() && !vm_brief::has_health(vm);
             table.row([
                 vm.name.clone(),
                 word(&vm.role),
-                word(&vm.state),
-                if is_faulty(vm) { "faulty".to_owned() } else { word(&vm.health) },
+                if style.is_brief() { vm_brief::state(vm) } else { word(&vm.state) },
+                if is_blank { "-".to_owned() } else { health(vm) },
                 or_dash(vm.primary_host.as_ref()),
                 or_dash(vm.replica_host.as_ref()),
                 joined(&vm.in_sync),
@@ -71,12 +66,13 @@ impl ToText for Vec<VmStatus> {
         // A script that reads the rows gets nothing else.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
-            let said = vm.copy.map(progress).or(worst.map(|reason| reason.message.clone()))?;
+            let reason = worst.map(|reason| reason.message.clone());
+            let remark = vm_brief::copy(vm).or(reason).or_else(|| vm_brief::waiting(vm.next.as_ref()))?;
             let remedy =
                 worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(
                 "\n{}{}",
-                style.paragraph("", &printable(&format!("{}: {said}", vm.name))),
+                style.paragraph("", &printable(&format!("{}: {remark}", vm.name))),
                 remedy.unwrap_or_default()
             ))
         });
@@ -96,11 +92,6 @@ fn disk(disk: &DiskStatus) -> String {
     let path = disk.path.as_ref().map_or_else(String::new, |path| format!(" {}", path.display()));
     let node = disk.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
     format!("{} {}{path}{node}", disk.target, bytes(disk.bytes))
-}
-
-/// Whether a fault was reported among the reasons of the VM's health.
-fn is_reason(fault: &ErrorBody, vm: &VmStatus) -> bool {
-    vm.health_details.iter().any(|reason| reason.message == fault.message)
 }
 
 fn disk_reading(disk: &DiskReading) -> String {
@@ -137,12 +128,7 @@ fn statistics(counted: &ReplicationStatistics) -> [String; 4] {
     ]
 }
 
-/// Whether it is not replicated and could not be, because its description or a disk is broken.
-fn is_faulty(vm: &VmStatus) -> bool {
-    vm.health == Health::NotApplicable && vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
-}
-
-/// The reasons of a VM's health, each with what mends it, or with the command to try first.
+/// The reasons of a VM's health, each with its remedy, or else with the command to try first.
 fn reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     for reason in &vm.health_details {
         facts = match &reason.remedy {
@@ -159,9 +145,9 @@ fn facts(vm: &VmStatus) -> Facts {
         .fact("uuid", vm.uuid)
         .fact("role", word(&vm.role))
         .fact("state", word(&vm.state))
-        .fact("health", if is_faulty(vm) { "faulty".to_owned() } else { word(&vm.health) });
+        .fact("health", health(vm));
     reasons(facts, vm)
-        .each("progress", vm.copy.map(progress))
+        .each("progress", vm.copy.map(|copy| progress("first copy", copy)))
         .fact("connection point", or_dash(vm.connection_point.as_ref()))
         .fact("primary host", or_dash(vm.primary_host.as_ref()))
         .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))
@@ -182,6 +168,9 @@ fn facts(vm: &VmStatus) -> Facts {
 
 impl ToText for VmDetail {
     fn text(&self, style: &Style) -> String {
+        if style.is_brief() {
+            return vm_brief::facts(self).text(style);
+        }
         let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
         let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
         facts(&self.status)
@@ -231,10 +220,7 @@ impl ToText for VmDetail {
             .each("clock skew", self.clock_skew_ms.map(|skew| format!("{skew} ms")))
             .each("statistics", self.statistics.iter().flat_map(statistics))
             .fact("missed cycles", or_dash(self.missed_cycles))
-            .each(
-                "fault",
-                self.fault.iter().filter(|fault| !is_reason(fault, &self.status)).map(|fault| &fault.message),
-            )
+            .each("fault", other_fault(self))
             .each("moving to", &self.moving_to)
             .each("copies wanted", self.copies_wanted)
             .each("copying to", &self.copying_to)

@@ -272,7 +272,7 @@ fn every_command_asks_its_operation_and_prints_its_shape() {
     {
         let done = agent.ask(&[&line.split(' ').collect::<Vec<_>>()[..], &["-o", "json"]].concat());
         assert_eq!((done.code, done.err.as_str()), (0, ""), "{line}");
-        assert_eq!(agent.fake.take(), [(operation, arguments)], "{line}");
+        assert_eq!(agent.calls(), [(operation, arguments)], "{line}");
         assert_eq!(serde_json::from_str::<Value>(&done.out).unwrap(), printed, "{line}");
         assert_eq!(done.out.lines().count(), 1, "one line: {line}");
     }
@@ -283,7 +283,7 @@ fn an_interval_is_taken_as_people_write_it() {
     let agent = Agent::start();
     for (text, seconds) in [("300", 300), ("5m", 300), ("5min", 300), ("900s", 900), ("30sec", 30)] {
         let done = agent.ask(&["vm", "enable", "web", "--to", "r.contoso.com", "--frequency", text]);
-        assert_eq!((done.code, &agent.fake.take()[0].1[1]["frequency_seconds"]), (0, &json!(seconds)), "{text}");
+        assert_eq!((done.code, &agent.calls()[0].1[1]["frequency_seconds"]), (0, &json!(seconds)), "{text}");
     }
     for wrong in ["6m", "5", "5 m", "m"] {
         let done = agent.ask(&["vm", "set", "web", "--frequency", wrong]);

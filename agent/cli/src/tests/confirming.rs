@@ -8,16 +8,16 @@ const REMOVE: [&str; 3] = ["authorization", "remove", "*.contoso.com"];
 /// The command as a person gives it who types `answer`; what the agent was asked.
 fn answered(agent: &Agent, answer: &str, arguments: &[&str]) -> (Done, Vec<&'static str>) {
     let done = landfall(Reader::Person, answer, &agent.at(arguments));
-    (done, agent.fake.take().into_iter().map(|(operation, _)| operation).collect())
+    (done, agent.calls().into_iter().map(|(operation, _)| operation).collect())
 }
 
 #[test]
-fn a_person_is_told_what_stops_and_must_agree() {
+fn a_person_sees_what_stops_and_must_agree() {
     let agent = Agent::start();
     for no in ["", "\n", "n\n", "yess\n"] {
         let (done, asked) = answered(&agent, no, &REMOVE);
         assert_eq!((done.code, asked), (3, vec!["authorization_preview"]), "{no:?}: {}", done.err);
-        assert!(done.err.contains("replication of 1 VMs stops: VirtualMachine_Workload"), "{}", done.err);
+        assert!(done.err.contains("Replication stops for VirtualMachine_Workload"), "{}", done.err);
         assert!(done.err.contains("nothing was changed") && done.err.contains("--yes"), "{}", done.err);
     }
     for yes in ["y\n", "YES\n"] {
@@ -27,9 +27,9 @@ fn a_person_is_told_what_stops_and_must_agree() {
 }
 
 #[test]
-fn a_script_and_who_says_yes_are_not_asked() {
+fn a_script_and_a_command_with_yes_are_not_asked() {
     let agent = Agent::start();
-    assert_eq!((agent.ask(&REMOVE).code, agent.fake.take().len()), (0, 1));
+    assert_eq!((agent.ask(&REMOVE).code, agent.calls().len()), (0, 1));
     let (done, asked) = answered(&agent, "", &[&REMOVE[..], &["--yes"]].concat());
     assert_eq!((done.code, asked), (0, vec!["authorization_remove"]));
     let (done, asked) = answered(&agent, "", &[&REMOVE[..], &["-o", "json"]].concat());
@@ -55,12 +55,12 @@ fn a_peer_goes_once_the_person_has_seen_which_vms_are_replicated_with_it() {
     let remove = ["peer", "remove", cap.as_str()];
     let (done, asked) = answered(&agent, "n\n", &remove);
     assert_eq!((done.code, asked), (3, vec!["vm_list"]), "{}", done.err);
-    assert!(done.err.contains("replication of 1 VMs stops: VirtualMachine_Workload"), "{}", done.err);
+    assert!(done.err.contains("Replication stops for VirtualMachine_Workload"), "{}", done.err);
     let (done, asked) = answered(&agent, "y\n", &remove);
     assert_eq!((done.code, asked), (0, vec!["vm_list", "peer_remove"]), "{}", done.err);
     let (done, asked) = answered(&agent, "n\n", &["peer", "remove", "other.contoso.com"]);
     assert!(done.code == 3 && done.err.contains("No VM is replicated with it"), "{asked:?} {}", done.err);
     let (done, asked) = answered(&agent, "", &[&remove[..], &["--yes"]].concat());
     assert_eq!((done.code, asked), (0, vec!["peer_remove"]), "{}", done.err);
-    assert_eq!((agent.ask(&remove).code, agent.fake.take().len()), (0, 1), "a script is not asked");
+    assert_eq!((agent.ask(&remove).code, agent.calls().len()), (0, 1), "a script is not asked");
 }

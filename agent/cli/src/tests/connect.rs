@@ -13,7 +13,7 @@ fn an_agent_is_connected_by_its_key_and_given_an_address_and_no_secret() {
     let agent = Agent::start();
     let status = samples::cluster_status();
     assert_eq!(agent.ask(&["cluster", "connect", ADDRESS]).code, 0);
-    let calls = agent.fake.take();
+    let calls = agent.calls();
     assert_eq!(calls.iter().map(|call| call.0).collect::<Vec<_>>(), ["cluster_status", "cluster_join"]);
     let token = from_text(Purpose::Join, calls[1].1["token"].as_str().unwrap()).unwrap();
     assert_eq!((token.ticket, token.secret, token.agents), (BY_KEY, [0; 32], vec![ADDRESS.parse().unwrap()]));
@@ -21,7 +21,7 @@ fn an_agent_is_connected_by_its_key_and_given_an_address_and_no_secret() {
 
     let peer = samples::peer_status();
     assert_eq!(agent.ask(&["peer", "connect", peer.cap.as_str(), ADDRESS]).code, 0);
-    let calls = agent.fake.take();
+    let calls = agent.calls();
     assert_eq!(calls.iter().map(|call| call.0).collect::<Vec<_>>(), ["peer_list", "peer_accept"]);
     let code = from_text(Purpose::Pair, calls[1].1["code"].as_str().unwrap()).unwrap();
     assert_eq!((code.ticket, code.cap, code.ca), (BY_KEY, peer.cap, peer.ca_key.0));
@@ -33,5 +33,5 @@ fn an_unknown_peer_and_a_malformed_address_are_refused_before_anything_is_asked(
     let unknown = agent.ask(&["peer", "connect", "nobody.contoso.com", ADDRESS]);
     assert!(unknown.code == 4 && unknown.err.contains("landfall peer list"), "{unknown:?}");
     assert_eq!(agent.ask(&["cluster", "connect", "10.1.0.12"]).code, 2);
-    assert_eq!(agent.fake.take().iter().map(|call| call.0).collect::<Vec<_>>(), ["peer_list"]);
+    assert_eq!(agent.calls().iter().map(|call| call.0).collect::<Vec<_>>(), ["peer_list"]);
 }

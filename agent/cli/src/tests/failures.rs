@@ -31,7 +31,7 @@ fn the_class_of_a_refusal_is_the_exit_code() {
 }
 
 #[test]
-fn a_person_is_told_in_words_and_a_script_in_json() {
+fn a_person_gets_words_and_a_script_json() {
     let agent = Agent::start();
     let refusal = Refusal::new(Class::Refused, "stale_epoch", "epoch 3 is old").remedy("ask again");
     *agent.fake.refusal.lock().unwrap() = Some(refusal);
@@ -148,6 +148,6 @@ fn an_output_that_nobody_reads_any_more_is_no_failure() {
     let mut console =
         Console::new(Box::new(Cursor::new(vec![])), Box::new(Closed), Box::new(err.clone()), (false, false));
     let arguments = [&["landfall"], &agent.at(&["vm", "list"])[..]].concat();
-    let code = run(arguments.into_iter().map(OsString::from), &mut console, &Remembered::default());
+    let code = run(arguments.into_iter().map(OsString::from), &mut console, &Recorded::default());
     assert_eq!((code, err.text().as_str()), (0, ""));
 }

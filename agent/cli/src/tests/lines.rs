@@ -46,7 +46,7 @@ const LINES: &str = "
 
 #[test]
 fn every_line_parses() {
-    let command = super::super::command(&Remembered::default());
+    let command = super::super::command(&Recorded::default());
     let mut count = 0;
     for line in LINES.lines().flat_map(|line| line.split('|')).map(str::trim).filter(|line| !line.is_empty()) {
         let words = ["landfall"].into_iter().chain(line.split_whitespace());
@@ -60,7 +60,7 @@ fn every_line_parses() {
 
 #[test]
 fn the_command_is_consistent_and_every_flag_says_an_example_or_a_default() {
-    let command = super::super::command(&Remembered::default());
+    let command = super::super::command(&Recorded::default());
     command.clone().debug_assert();
     let socket = command.get_arguments().find(|argument| argument.get_id() == "socket").unwrap();
     assert_eq!(socket.get_env().unwrap(), "LANDFALL_SOCKET");
@@ -90,7 +90,7 @@ fn walk(command: &clap::Command, look: &mut impl FnMut(&str, &clap::Arg)) {
 fn completion_knows_the_next_value_behind_options_and_other_values() {
     let next = |line: &str| {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        crate::noun::names::next_value(crate::command(&Remembered::default()), &words).unwrap_or_default()
+        crate::noun::names::next_value(crate::command(&Recorded::default()), &words).unwrap_or_default()
     };
     let lines = ["-o json failover unplanned --yes --point 3", "vm move web --to", "node drain", "vm show web", "vm"];
     assert_eq!(lines.map(next), ["VM", "NODE", "NODE", "", ""]);

@@ -5,7 +5,7 @@ use landfall_proto::Class;
 use super::*;
 
 fn hooked(faults: Vec<Refusal>, arguments: &[&str]) -> (Vec<String>, Done) {
-    let hooks = Remembered { faults, ..Remembered::default() };
+    let hooks = Recorded { faults, ..Recorded::default() };
     let (out, err) = (Stream::default(), Stream::default());
     let code = start(Reader::Script, "", arguments, &hooks, &out, &err);
     (hooks.calls.into_inner().unwrap(), Done { code, out: out.text(), err: err.text() })
@@ -29,7 +29,7 @@ fn daemons_and_the_demo_are_the_hooks() {
 }
 
 #[test]
-fn every_fault_of_a_file_is_told_at_once() {
+fn every_fault_of_a_file_is_reported_in_one_run() {
     let faults = vec![
         Refusal::new(Class::Usage, "unknown_key", "line 3: there is no key 'nod'").field("nod"),
         Refusal::invalid("listen", "x", "use ADDRESS:PORT"),

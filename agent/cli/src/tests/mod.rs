@@ -9,6 +9,7 @@ mod lines;
 mod local;
 mod pages;
 mod tables;
+mod terminal;
 
 use std::ffi::OsString;
 use std::io::{Cursor, Write};
@@ -23,6 +24,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::{Console, Demo, Hooks, run};
+use crate::style::Style;
 use landfall_api::server::{LocalSocket, serve};
 use landfall_api::shapes::fake::Fake;
 
@@ -58,21 +60,21 @@ impl Stream {
     }
 }
 
-/// What runs in the process, remembered.
+/// Hooks that record their calls.
 #[derive(Default)]
-struct Remembered {
+struct Recorded {
     calls: Mutex<Vec<String>>,
     faults: Vec<Refusal>,
 }
 
-impl Remembered {
+impl Recorded {
     fn call(&self, call: String) -> Result<(), Vec<Refusal>> {
         self.calls.lock().unwrap().push(call);
         if self.faults.is_empty() { Ok(()) } else { Err(self.faults.clone()) }
     }
 }
 
-impl Hooks for Remembered {
+impl Hooks for Recorded {
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>> {
         self.call(format!("agent {}", config.display()))
     }
@@ -108,19 +110,22 @@ enum Reader {
     Script,
     /// A person at a terminal.
     Person,
+    /// The same, and the terminal has 80 columns.
+    Terminal,
 }
 
 /// Runs `landfall` with `arguments`.
 fn landfall(reader: Reader, stdin: &str, arguments: &[&str]) -> Done {
     let (out, err) = (Stream::default(), Stream::default());
-    let code = start(reader, stdin, arguments, &Remembered::default(), &out, &err);
+    let code = start(reader, stdin, arguments, &Recorded::default(), &out, &err);
     Done { code, out: out.text(), err: err.text() }
 }
 
-fn start(reader: Reader, stdin: &str, arguments: &[&str], hooks: &Remembered, out: &Stream, err: &Stream) -> u8 {
-    let terminal = matches!(reader, Reader::Person);
+fn start(reader: Reader, stdin: &str, arguments: &[&str], hooks: &Recorded, out: &Stream, err: &Stream) -> u8 {
+    let terminal = !matches!(reader, Reader::Script);
     let stdin = Box::new(Cursor::new(stdin.as_bytes().to_vec()));
     let mut console = Console::new(stdin, Box::new(out.clone()), Box::new(err.clone()), (terminal, terminal));
+    console.style = Style { width: matches!(reader, Reader::Terminal).then_some(80), zone: None };
     let arguments = ["landfall"].iter().chain(arguments).map(OsString::from);
     run(arguments, &mut console, hooks)
 }
@@ -167,12 +172,21 @@ impl Agent {
     fn follow(&self, arguments: &[&str]) -> (Stream, Stream, JoinHandle<u8>) {
         let (out, err) = (Stream::default(), Stream::default());
         let arguments: Vec<String> = self.at(arguments).iter().map(ToString::to_string).collect();
-        let (told, said) = (out.clone(), err.clone());
+        let (stdout, stderr) = (out.clone(), err.clone());
         let command = std::thread::spawn(move || {
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-            start(Reader::Script, "", &arguments, &Remembered::default(), &told, &said)
+            start(Reader::Script, "", &arguments, &Recorded::default(), &stdout, &stderr)
         });
         (out, err, command)
+    }
+
+    /// The calls since the last time, without the look-ups of a peer's name.
+    fn calls(&self) -> Vec<(&'static str, serde_json::Value)> {
+        let mut calls = self.fake.take();
+        if calls.len() > 1 && calls[0].0 == "peer_list" {
+            calls.remove(0);
+        }
+        calls
     }
 
     fn stop(&mut self) {

@@ -145,7 +145,7 @@ fn the_routes_of_the_api_page_are_those_that_are_served() {
 
 #[test]
 fn every_command_in_the_pages_parses() {
-    let command = super::super::command(&Remembered::default());
+    let command = super::super::command(&Recorded::default());
     let mut count = 0;
     let page = read("hyper-v-cmdlets.md");
     // A bare noun is talked about, not given.
@@ -190,17 +190,33 @@ fn the_command_page_is_current() {
 
     landfall NOUN VERB ...
 
-Any agent accepts any command. `--socket PATH` (or `LANDFALL_SOCKET`; default `/run/landfall/landfall.sock`) selects
-the agent, and `-o json` prints its answer as one line of JSON ([shapes](api.md#shapes)). Data goes to standard output,
-messages go to standard error. If standard output is not a terminal, or `-o json` is given, a failure is one JSON object
-on standard error, `{\"error\": {class, code, message, field, remedy}}`; otherwise it is text.
+Any node accepts any command for its cluster.
+
+- `<VM>` is a name that only one VM has, a UUID, or the first 8 digits of one.
+- `<CAP>` is a paired cluster: its name in upper or lower case (`cluster init --name`), or its CAP. `peer list` shows both.
+- `--wait` waits until the work is done; without it, a command returns once the work has begun. `--timeout` does the
+  same with another limit than the command's default (s, m, h, d).
+- A flag without a value is off unless it is given.
+
+## Output
+
+On a terminal, a command says what happened and what comes next, and times are local. A pipe gets every row and
+column, with times in UTC. Data goes to standard output, messages go to standard error. If standard output is not a
+terminal, or `-o json` is given, a failure is one JSON object on standard error,
+`{\"error\": {class, code, message, field, remedy}}`; otherwise it is text.
 
 Exit codes: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not found, 5 no quorum or unreachable.
+
+## Options of every command
+
+- `--socket <PATH>`: The socket of the agent to ask. Default: `LANDFALL_SOCKET`, else `/run/landfall/landfall.sock`.
+- `-o json`: Prints the agent's answer as one line of JSON ([shapes](api.md#shapes)).
+- `--wide`: Shows every row, column and finding on a terminal, too.
 
 <!-- Written from the declarations in agent/cli/src; a test fails when the two differ. -->
 "
     .to_owned();
-    let mut command = super::super::command(&Remembered::default()).bin_name("landfall");
+    let mut command = super::super::command(&Recorded::default()).bin_name("landfall");
     command.build();
     describe(&command, &mut page);
     compare("cli.md", &page);
@@ -217,11 +233,16 @@ fn describe(command: &clap::Command, page: &mut String) {
     let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace(" [OPTIONS]", "");
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     page.push_str(&format!("\n## {}\n\n    {usage}\n\n{about}.\n", command.get_bin_name().unwrap_or_default()));
-    let global = ["socket", "output", "help", "version"];
-    let shown = |argument: &&clap::Arg| !argument.is_hide_set() && !global.contains(&argument.get_id().as_str());
+    // The head of the page explains these once.
+    let common = ["socket", "output", "wide", "help", "version", "vm", "wait"];
+    let shown = |argument: &&clap::Arg| !argument.is_hide_set() && !common.contains(&argument.get_id().as_str());
+    let waits = command.get_arguments().any(|argument| argument.get_id() == "wait");
     for (at, argument) in command.get_arguments().filter(shown).enumerate() {
         let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
         page.push_str(if at == 0 { "\n" } else { "" });
-        page.push_str(&format!("- `{argument}`: {help}\n"));
+        page.push_str(&match help.rsplit_once("Default: ").filter(|_| waits && argument.get_id() == "timeout") {
+            Some((_, default)) => format!("- `--wait`, `{argument}`: Default limit: {default}\n"),
+            None => format!("- `{argument}`: {}\n", help.replace(" Default: off.", "").replace(" Default: off", "")),
+        });
     }
 }

@@ -62,7 +62,7 @@ rw    9   witness  suspect  0.1.0    2      10.0.0.13:7443
 }
 
 #[test]
-fn where_files_are_is_told() {
+fn the_places_of_files_are_shown() {
     let agent = Agent::start();
     let vm = agent.ask(&["vm", "show", "web"]).out;
     assert!(vm.contains("/srv/replicas/6f1c2a52") && vm.contains("/vms/old/disk.raw on r1: nothing uses it"), "{vm}");
@@ -72,7 +72,7 @@ fn where_files_are_is_told() {
 }
 
 #[test]
-fn a_secret_stands_alone_and_what_is_said_of_it_is_talk() {
+fn a_secret_stands_alone_and_its_explanation_goes_to_standard_error() {
     let agent = Agent::start();
     let script = agent.ask(&["token", "create"]);
     assert_eq!((script.out.as_str(), script.err.as_str()), ("lf1.secret\n", ""));

@@ -1,0 +1,176 @@
+//! Failovers as text for people.
+
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
+use landfall_api::shapes::loss::{self, LossIfDied};
+use landfall_api::shapes::next::{Need, Phase};
+use landfall_api::shapes::words::Step;
+use landfall_proto::model::Side;
+
+use super::vm_brief::with_next;
+use crate::amount::{bytes, seconds};
+use crate::style::Style;
+use crate::summary::Summary;
+use crate::table::{Facts, ToText, or_dash, word};
+
+/// Shown instead of the time of verification. The content was compared with its root when it was received, which `vm
+/// show` calls verified, but it was not read from the disk since.
+const UNVERIFIED: &str = "unverified: not read from disk since it was received";
+
+/// What a verb has done, and what comes next. `is_protected` says that the differences of a reversal have arrived.
+pub(super) fn summary(request: &FailoverRequest, status: FailoverStatus, is_protected: bool) -> Summary {
+    let (done, name) = (request.action, &status.name);
+    let is_over = Step::of(&status.step) == Some(Step::None);
+    let happened = match done {
+        FailoverAction::StopTest if !status.test => format!("The test of {name} has ended."),
+        FailoverAction::Cancel if is_over => format!("The failover of {name} is cancelled."),
+        FailoverAction::Resolve if request.keep == Some(Side::Here) => format!("This site keeps {name}."),
+        FailoverAction::Resolve => format!("The other site keeps {name}."),
+        FailoverAction::Reverse if is_protected => {
+            format!("{name} is protected again: the other site has its replica.")
+        }
+        FailoverAction::Reverse if is_over => format!("The replication of {name} is reversed."),
+        FailoverAction::Discard => format!("The branch of {name} is removed."),
+        _ => position(&status),
+    };
+    let lost = lost(&status).filter(|_| done == FailoverAction::Unplanned);
+    // Only a test and a reversal leave something open that is optional: ending the test, and the way home.
+    let is_open = matches!(done, FailoverAction::Test | FailoverAction::Reverse);
+    let next = status.next.as_ref().filter(|next| next.need != Need::Optional || is_open);
+    let label = match next.map(|next| next.need) {
+        Some(Need::Waiting) => "Now: ",
+        Some(Need::Optional) => "Optional: ",
+        Some(Need::Due) | None => "Next: ",
+    };
+    Summary::of(happened)
+        .each("Lost: ", lost)
+        .each("Problem: ", status.fault.iter().map(|fault| &fault.message))
+        .each("Remedy: ", status.fault.iter().flat_map(|fault| &fault.remedy))
+        .each(label, next.map(|next| &next.sentence))
+}
+
+/// Where the VM is, in a sentence. What goes on meanwhile is the agent's to say, as the next step.
+fn position(status: &FailoverStatus) -> String {
+    let (name, node) = (&status.name, or_dash(status.node.as_ref()));
+    let vm = if status.kind == Some(FailoverWord::Test) { format!("A test copy of {name}") } else { name.clone() };
+    let Some(step) = Step::of(&status.step) else { return format!("The failover of {name} is {}.", status.step) };
+    match step {
+        Step::None => format!("No failover of {name} is under way."),
+        Step::Preparing | Step::Starting => format!("{vm} is starting on {node}."),
+        Step::Running if status.kind == Some(FailoverWord::Test) => format!("{vm} runs on {node}, without a network."),
+        Step::Running => format!("{vm} runs at this site, on {node}."),
+        Step::Stopped => format!("{vm} is on {node}, but does not run."),
+        Step::Stopping if status.phase == Some(Phase::Leaving) => format!("{name} is moving to the other site."),
+        Step::Stopping => format!("{vm} is being stopped on {node}."),
+        Step::Sending | Step::Released => format!("{name} is off here, and is moving to the other site."),
+        Step::Recalling => format!("The move of {name} to the other site is being cancelled."),
+        Step::Departed => format!("{name} has moved to the other site. Nothing was lost."),
+        Step::Completed => format!("The failover of {name} to {node} is final."),
+        Step::Reversing => format!("The replication of {name} is being reversed."),
+        Step::Abandoning => format!("The other site keeps {name}. This site's version is being set aside."),
+        Step::Returning => format!("The old disks of {name} are becoming its replica."),
+        Step::Branched => format!("{name} was failed over to the other site, so both sites have a version of it."),
+        Step::Yielded => format!("The other site keeps {name}. The old copy here stays off."),
+        Step::Unknown => format!("Since `cluster recover`, it is unknown which site may run {name}."),
+    }
+}
+
+/// What an unplanned failover has lost.
+fn lost(status: &FailoverStatus) -> Option<String> {
+    let age = status.loss_seconds.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
+    Some(format!("what it wrote after point {} ({})", status.point?, loss::text(age, status.loss_if_died, seconds)))
+}
+
+/// `failover status` on a terminal.
+fn brief(status: &FailoverStatus, style: &Style) -> String {
+    let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, begun {at}", word(&kind)));
+    let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
+        Some(_) => format!("{point}, verified"),
+        None => format!("{point}, not verified on disk"),
+    });
+    let discard = |branch| format!("`landfall failover discard {} --branch {branch}` removes it", status.uuid);
+    let facts = Facts::default()
+        .each("failover", begun)
+        .each("from point", point)
+        .each("lost", lost(status))
+        .each("other site", status.branch.iter().map(|branch| format!("{}, from point {}", branch.at, branch.point)))
+        .each("also", (status.test && status.kind != Some(FailoverWord::Test)).then_some("a test copy exists"))
+        .each("old branch", status.branches.iter().map(discard))
+        .each("problem", status.fault.iter().map(|fault| &fault.message))
+        .each("remedy", status.fault.iter().flat_map(|fault| &fault.remedy));
+    Summary::of(position(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
+}
+
+/// What a person must know before confirming a plan.
+pub(super) fn consequences(plan: &FailoverPlan) -> Facts {
+    let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
+        format!("all that {} has written after {at}: {}", plan.name, loss::text(age, plan.loss_if_died, seconds))
+    });
+    Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings)
+}
+
+impl ToText for FailoverStatus {
+    fn text(&self, style: &Style) -> String {
+        if style.is_brief() {
+            return brief(self, style);
+        }
+        let verified = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
+        Facts::default()
+            .fact("uuid", self.uuid)
+            .fact("name", &self.name)
+            .fact("kind", or_dash(self.kind.as_ref().map(word)))
+            .fact("step", &self.step)
+            .fact("right to run here", if self.right_to_run { "yes" } else { "no" })
+            .fact("point", or_dash(self.point))
+            .fact("point verified", or_dash(verified))
+            .fact("started", or_dash(self.started_at))
+            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
+            .fact("node", or_dash(self.node.as_ref()))
+            .fact("runs as", or_dash(self.run_vm))
+            .fact("parent", or_dash(self.parent.as_ref()))
+            .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
+            .each("branch kept", &self.branches)
+            .each("fault", self.fault.iter().map(|fault| &fault.message))
+            .each("remedy", self.fault.iter().flat_map(|fault| &fault.remedy))
+            .text(style)
+    }
+}
+
+impl ToText for FailoverPlan {
+    fn text(&self, style: &Style) -> String {
+        let unverified = if style.is_brief() && self.point.is_none() { "-" } else { UNVERIFIED };
+        let verified = self.verified_at.map_or_else(|| unverified.to_owned(), |at| at.to_string());
+        let mut text = Facts::default()
+            .fact("uuid", self.uuid)
+            .fact("name", &self.name)
+            .fact("point", or_dash(self.point))
+            .fact("taken", or_dash(self.taken_at))
+            .fact("verified", verified)
+            .fact("node", or_dash(self.node.as_ref()))
+            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
+            .each("command", (!style.is_brief() || !self.command.is_empty()).then(|| self.command.join(" ")));
+        for (number, step) in self.steps.iter().enumerate() {
+            text = text.fact(&format!("step {}", number + 1), step);
+        }
+        for warning in &self.warnings {
+            text = text.fact("warning", warning);
+        }
+        for blocker in &self.blockers {
+            text = text.fact("blocked", &blocker.message).each("remedy", &blocker.remedy);
+        }
+        text.known_only(style).text(style)
+    }
+}
+
+fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
+    or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
+}
+
+/// Only changes that were received can be counted; what the VM wrote after them is unknown here.
+fn lost_changes(seconds: Option<u64>, counted: Option<u64>) -> String {
+    match counted {
+        Some(0) if seconds > Some(0) => "unknown".to_owned(),
+        counted => or_dash(counted.map(bytes)),
+    }
+}

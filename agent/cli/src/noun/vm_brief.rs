@@ -1,0 +1,192 @@
+//! A VM in the short form for a terminal: the words of an operator, and only the rows that say something.
+
+use landfall_api::shapes::loss;
+use landfall_api::shapes::next::{Need, NextStep, Phase};
+use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, VmDetail, VmRole, VmState, VmStatus};
+use landfall_proto::message::control::Consistency;
+
+use crate::amount::{bytes, progress, rate, seconds, whole_units};
+use crate::table::{Facts, joined, word};
+
+/// A phase in a word or two, as it follows a count.
+pub(super) fn phase_words(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Sending => "sent",
+        Phase::Receiving => "received",
+        Phase::Unprotected => "not replicated",
+        Phase::Test => "on test",
+        Phase::Leaving => "moving away",
+        Phase::Left => "moved away",
+        Phase::Branched => "branched",
+        Phase::FailedOver | Phase::Cancelling | Phase::Reversing => "failed over",
+        Phase::Returning => "catching up",
+        Phase::RightUnknown => "site unknown",
+        Phase::Other => "other",
+    }
+}
+
+/// How a VM's replication stands, in a word or two.
+pub(super) fn state(vm: &VmStatus) -> String {
+    match (vm.phase, vm.state) {
+        (Some(Phase::Sending | Phase::Receiving | Phase::Other) | None, state) => match state {
+            ReplicationState::ReadyForInitialReplication => "waiting to copy".to_owned(),
+            ReplicationState::InitialReplication | ReplicationState::Seeding => "copying".to_owned(),
+            ReplicationState::Resynchronizing => "comparing".to_owned(),
+            ReplicationState::WaitingToResynchronize => "waiting to compare".to_owned(),
+            ReplicationState::Suspended => "paused".to_owned(),
+            state => word(&state).replace('_', " "),
+        },
+        (Some(phase), _) => phase_words(phase).to_owned(),
+    }
+}
+
+/// The VM's health; `faulty` if it is not replicated and could not be, because its description or a disk is broken.
+pub(super) fn health(vm: &VmStatus) -> String {
+    if vm.health == Health::NotApplicable && has_health(vm) { "faulty".to_owned() } else { word(&vm.health) }
+}
+
+/// Whether [`health`] says anything.
+pub(super) fn has_health(vm: &VmStatus) -> bool {
+    vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
+}
+
+/// The progress of the copy that is being sent.
+pub(super) fn copy(vm: &VmStatus) -> Option<String> {
+    let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
+    vm.copy.map(|copy| progress(if is_first { "first copy" } else { "differences" }, copy))
+}
+
+/// The progress line of a VM that is being copied.
+pub(super) fn activity(vm: &VmStatus) -> Option<String> {
+    copy(vm).or_else(|| waiting(vm.next.as_ref()))
+}
+
+/// What Landfall is waiting for, if that is the next step.
+pub(super) fn waiting(next: Option<&NextStep>) -> Option<String> {
+    next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence.clone())
+}
+
+/// The row of the next step.
+pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
+    let Some(next) = next else { return facts };
+    let label = match next.need {
+        Need::Due => "next",
+        Need::Waiting => "now",
+        Need::Optional => "optional",
+    };
+    facts.fact(label, &next.sentence)
+}
+
+/// The options of a VM's replication, as the end of a sentence.
+pub(super) fn options(vm: &VmDetail) -> String {
+    let every = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
+    let kept = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
+    let limit = vm.bandwidth_limit.as_ref().map(|limit| format!("limit {limit} Mbit/s"));
+    let without = (!vm.excluded_disks.is_empty()).then(|| format!("without {}", joined(&vm.excluded_disks)));
+    joined(&[every, kept, limit, without].into_iter().flatten().collect::<Vec<_>>())
+}
+
+/// `vm show`.
+pub(super) fn facts(vm: &VmDetail) -> Facts {
+    let status = &vm.status;
+    let facts = Facts::default()
+        .fact("name", format!("{} ({})", status.name, status.uuid))
+        .each("vm", power(vm))
+        .fact("state", state(status))
+        .each("health", has_health(status).then(|| health(status)));
+    let way = if status.role == VmRole::Primary { "to" } else { "from" };
+    let is_replicated = status.exposure().is_some();
+    problems(facts, vm)
+        .each("progress", copy(status))
+        .each("first copy at", vm.starts_at.filter(|_| status.last_point_at.is_none()))
+        .each("paused since", vm.paused_since)
+        .each(
+            "replication",
+            status
+                .connection_point
+                .iter()
+                .filter(|_| is_replicated)
+                .map(|peer| format!("{way} {peer}, {}", options(vm))),
+        )
+        .each("newest point", newest_point(status).filter(|_| is_replicated))
+        .each("replica on", replica_nodes(vm).filter(|_| is_replicated))
+        .each("bandwidth", bandwidth(vm))
+        .each("change sets", vm.statistics.as_ref().and_then(change_sets))
+        .each("last test", vm.tested_at)
+        .each(
+            "disks",
+            (!vm.disks.is_empty()).then(|| {
+                joined(
+                    &vm.disks.iter().map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect::<Vec<_>>(),
+                )
+            }),
+        )
+        .each("stale disk", &vm.stale_images)
+        .each("note", &vm.notes)
+}
+
+/// Whether the VM runs. A replica is never running, so that says nothing.
+fn power(vm: &VmDetail) -> Option<String> {
+    let status = &vm.status;
+    let node = match status.phase {
+        Some(Phase::Receiving | Phase::Returning) => return None,
+        _ if status.role == VmRole::Replica => &status.replica_host,
+        _ => &status.primary_host,
+    };
+    let state = if vm.vm_state? == VmState::Running { "running" } else { "off" };
+    Some(node.as_ref().map_or_else(|| state.to_owned(), |node| format!("{state} on {node}")))
+}
+
+/// Each reason of the VM's health with its remedy, and the next step. No sentence is shown twice.
+fn problems(mut facts: Facts, vm: &VmDetail) -> Facts {
+    let next = vm.status.next.as_ref().filter(|next| next.need != Need::Optional);
+    for reason in &vm.status.health_details {
+        let remedy = reason.remedy.clone().unwrap_or_else(|| format!("`{}`", reason.command));
+        facts = facts
+            .fact("reason", &reason.message)
+            .each("remedy", Some(remedy).filter(|remedy| next.is_none_or(|next| next.sentence != *remedy)));
+    }
+    with_next(facts.each("fault", other_fault(vm)), next)
+}
+
+/// The VM's last failure, unless the reasons of its health show the same sentence.
+pub(super) fn other_fault(vm: &VmDetail) -> Option<&String> {
+    vm.fault.as_ref().map(|fault| &fault.message).filter(|fault| !vm.status.health_reasons.contains(fault))
+}
+
+fn newest_point(vm: &VmStatus) -> Option<String> {
+    let kind = match vm.consistency {
+        Some(Consistency::Application) => ", with file systems frozen",
+        Some(Consistency::Off) => ", with the VM off",
+        Some(Consistency::Crash) | None => "",
+    };
+    let lost = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds));
+    let lost = lost.map_or_else(String::new, |lost| format!("; a failover loses {lost}"));
+    Some(format!("{}{kind}{lost}", vm.last_point_at?))
+}
+
+fn replica_nodes(vm: &VmDetail) -> Option<String> {
+    let complete = match vm.status.in_sync.as_slice() {
+        [] => vm.status.replica_host.clone()?,
+        nodes => joined(nodes),
+    };
+    let moving = vm.moving_to.iter().map(|node| format!("; moving to {node}"));
+    Some(complete + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>())
+}
+
+/// The average rate of the VM's changes in this monitoring window. Both ends of the span are by the sender's clock.
+fn bandwidth(vm: &VmDetail) -> Option<String> {
+    let counted = vm.statistics.filter(|counted| counted.cycles > 0)?;
+    let elapsed = vm.status.last_point_at?.0.0.saturating_sub(counted.since.0.0);
+    // The first change set of a window has changes from before the window, too.
+    let interval = vm.testing_interval_ms.or(vm.frequency_seconds.map(|every| u64::from(u32::from(every)) * 1000))?;
+    let average = rate(counted.sent_bytes, elapsed.max(counted.cycles.saturating_mul(interval)))?;
+    Some(format!("{average} on average, before compression"))
+}
+
+fn change_sets(counted: &ReplicationStatistics) -> Option<String> {
+    let ReplicationStatistics { since, cycles, missed, failures, sent_bytes, .. } = *counted;
+    let trouble = [(missed, "missed"), (failures, "failed")].into_iter().filter(|(count, _)| *count > 0);
+    let trouble: String = trouble.map(|(count, what)| format!("; {count} {what}")).collect();
+    (cycles > 0 || !trouble.is_empty()).then(|| format!("{cycles} with {} since {since}{trouble}", bytes(sent_bytes)))
+}

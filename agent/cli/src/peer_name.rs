@@ -1,0 +1,104 @@
+//! Another cluster in an argument: by its CAP, or by the name of a paired cluster.
+
+use std::str::FromStr;
+
+use landfall_api::shapes::peer::PeerStatus;
+use landfall_proto::id::{ClusterName, Fqdn};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+
+use crate::session::Session;
+use crate::table::joined;
+
+/// What was typed. `T` is the type of a CAP in the request.
+#[derive(Clone, Debug)]
+pub(crate) enum PeerName<T = Fqdn> {
+    Cap(T),
+    Cluster(ClusterName),
+}
+
+impl<T: FromStr<Err = Refusal>> FromStr for PeerName<T> {
+    type Err = Refusal;
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        text.parse().map(Self::Cap).or_else(|refusal| text.parse().map(Self::Cluster).map_err(|_| refusal))
+    }
+}
+
+impl<T: FromStr<Err = Refusal>> PeerName<T> {
+    /// The CAP, for a command that also takes one that is not paired. A peer chooses its own name, so text that has
+    /// the form of a CAP is never taken for a name.
+    pub(crate) async fn any_cap(self, field: &str, session: &Session<'_>) -> Result<T, Refusal> {
+        match self {
+            Self::Cap(cap) => Ok(cap),
+            Self::Cluster(name) => {
+                let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await?;
+                let cap = by_name(name.as_str(), field, &peers)?;
+                cap.ok_or_else(|| unknown(name.as_str(), field, &peers))?.as_str().parse()
+            }
+        }
+    }
+}
+
+impl PeerName {
+    /// The CAP, for a command that needs a paired cluster. Here a name may have dots, unless it is a peer's CAP.
+    pub(crate) async fn paired_cap(self, field: &str, session: &Session<'_>) -> Result<Fqdn, Refusal> {
+        let Self::Cap(cap) = self else { return self.any_cap(field, session).await };
+        // If the agent cannot list its peers, the command itself reports that.
+        let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await.unwrap_or_default();
+        by_cap_or_name(cap, field, &peers)
+    }
+}
+
+fn by_cap_or_name(text: Fqdn, field: &str, peers: &[PeerStatus]) -> Result<Fqdn, Refusal> {
+    if peers.iter().any(|peer| peer.cap == text) {
+        return Ok(text);
+    }
+    Ok(by_name(text.as_str(), field, peers)?.unwrap_or(text))
+}
+
+/// The CAP of the one peer with this name, in any case.
+fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>, Refusal> {
+    let named = peers.iter().filter(|peer| peer.cluster.as_str().eq_ignore_ascii_case(name));
+    let mut caps: Vec<Fqdn> = named.map(|peer| peer.cap.clone()).collect();
+    if caps.len() > 1 {
+        let message = format!("{} paired clusters have the name {}", caps.len(), quoted(name));
+        let remedy = format!("give the CAP of one: {}", joined(&caps));
+        return Err(Refusal::new(Class::Usage, "ambiguous_peer", message).field(field).remedy(remedy));
+    }
+    Ok(caps.pop())
+}
+
+fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
+    let choices: Vec<String> = peers.iter().map(|peer| format!("{} ({})", peer.cluster, peer.cap)).collect();
+    let remedy = match choices.is_empty() {
+        true => "this cluster has no peer yet: pair it with `landfall peer invite`".to_owned(),
+        false => format!("give the name or the CAP of a peer: {}", joined(&choices)),
+    };
+    let message = format!("{} is neither the name of a paired cluster nor a fully qualified name", quoted(name));
+    Refusal::new(Class::Usage, "unknown_peer", message).field(field).remedy(remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use landfall_api::shapes::samples::peer_status;
+
+    #[test]
+    fn a_name_may_have_dots_but_never_hides_the_cap_of_another_peer() {
+        let (home, cap) = (peer_status(), |text: &str| text.parse::<Fqdn>().unwrap());
+        let named =
+            |name: &str| PeerStatus { cap: cap("b.contoso.com"), cluster: name.parse().unwrap(), ..peer_status() };
+        assert_eq!(by_cap_or_name(cap("dc1.berlin"), "to", &[named("DC1.Berlin")]).unwrap(), cap("b.contoso.com"));
+        assert_eq!(
+            by_cap_or_name(home.cap.clone(), "to", &[named(home.cap.as_str()), peer_status()]).unwrap(),
+            home.cap
+        );
+    }
+
+    #[test]
+    fn a_name_of_two_peers_is_refused_with_both_caps() {
+        let twin = PeerStatus { cap: "twin.contoso.com".parse().unwrap(), ..peer_status() };
+        let refusal = by_name("cluster-p", "to", &[peer_status(), twin]).unwrap_err();
+        assert!(refusal.remedy.unwrap().ends_with("p-broker-cap.contoso.com, twin.contoso.com"));
+    }
+}

@@ -1,0 +1,129 @@
+//! The short forms of a terminal, and peers by their names.
+
+use serde_json::json;
+
+use super::*;
+use crate::table::ToText;
+use landfall_api::shapes::next::{Need, NextStep, Phase};
+use landfall_api::shapes::vm::ReplicationState;
+use landfall_api::shapes::{Utc, samples};
+use landfall_proto::id::UnixMillis;
+use landfall_proto::model::Side;
+
+/// Every command that changes something, with words of its summary.
+const CHANGES: &str = "
+    cluster init --name C: is created | cluster join T: has joined | cluster connect 10.1.0.2:7443: is connected
+    cluster leave: has left | cluster recover --yes: works again | cluster rotate-ca: has a new CA
+    node drain r2: gets no new replicas | node restore r2: r2 can get new replicas | node remove r2: is removed
+    broker move r2: owns | token revoke 000000000000001f: is revoked
+    settings set node_down_after=5s: node_down_after = 5s
+    authorization add Cluster-P: may replicate | authorization remove Cluster-P --yes: has stopped for
+    authorization add new.contoso.com: no paired cluster has this CAP
+    peer accept C: `landfall authorization add Cluster-P` | peer remove Cluster-P --yes: no longer a peer
+    peer connect Cluster-P 10.1.0.2:7443: is connected
+    vm enable web --to Cluster-P: `landfall failover test web --wait` | vm set web --frequency 30: every 30s
+    vm disable web: `landfall storage remove web` | vm pause web: `landfall vm resume web` | vm resume web: resumed
+    vm pause a;b: `landfall vm resume 6f1c2a52-
+    vm resync web: compared | vm reset-statistics web: are reset | vm stop --all: No VM runs
+    vm move web --to r2: is on r2 now | vm move web --to r1: has started
+    vm seed export web /tmp/out: vm seed import web | vm seed import web /tmp/out: vm resume web
+    point export web /tmp/out: exported and verified on r2 | point verify web: r1: verified
+    failover unplanned web --yes: after point 41 (12s) | failover complete web: runs at this site
+    failover resolve web --keep here --yes: This site keeps
+    failover discard web --branch 0d --yes: is removed
+    network set web --adapter net0 --ipv4 10.9.0.5/24: 10.9.0.5/ | network clear web --adapter net0: these addresses
+    network map add 10.1.0.0/16 10.9.0.0/16: become | network map remove 10.1.0.0/16: no longer become
+    storage remove web --yes: has freed
+";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+fn terminal() -> Style {
+    Style { width: Some(80), zone: None }
+}
+
+fn next(need: Need, sentence: &str) -> Option<NextStep> {
+    Some(NextStep { need, sentence: sentence.to_owned(), site: Side::Here, action: None, alternatives: Vec::new() })
+}
+
+#[test]
+fn every_change_is_a_few_lines_on_a_terminal_and_wide_prints_what_a_pipe_gets() {
+    let agent = Agent::start();
+    for (line, expected) in CHANGES.split(['\n', '|']).filter_map(|entry| entry.split_once(": ")) {
+        let shown = agent.ask_as(Reader::Terminal, &words(line));
+        println!("$ landfall {}\n{}", line.trim(), shown.out);
+        assert!(shown.code == 0 && words(&shown.out).join(" ").contains(expected.trim()), "{line}: {shown:?}");
+        assert!(shown.out.lines().count() <= 8 && shown.out.lines().all(|row| row.len() <= 80), "{line}");
+        let wide = agent.ask_as(Reader::Terminal, &[&words(line)[..], &["--wide"]].concat());
+        assert_eq!(wide.out, agent.ask(&words(line)).out, "{line}");
+    }
+}
+
+#[test]
+fn a_peer_is_accepted_by_its_name_in_any_case_wherever_its_cap_is() {
+    let (agent, cap) = (Agent::start(), samples::peer_status().cap);
+    for (line, place) in [
+        ("vm enable web --to PEER", "/1/to"),
+        ("authorization add PEER", "/primary"),
+        ("authorization add PEER --trusted", "/0"),
+        ("authorization remove PEER", ""),
+        ("peer remove PEER", ""),
+        ("network map add 10.1.0.0/16 10.9.0.0/16 --peer PEER", "/peer"),
+        ("network map remove 10.1.0.0/16 --peer PEER", "/peer"),
+    ] {
+        for (typed, sent) in [("cLUSTER-p", cap.as_str()), ("unpaired.contoso.com", "unpaired.contoso.com")] {
+            assert_eq!(agent.ask(&words(&line.replace("PEER", typed))).code, 0, "{line}");
+            assert_eq!(agent.fake.take().pop().unwrap().1.pointer(place), Some(&json!(sent)), "{line}");
+        }
+        let unknown = agent.ask(&words(&line.replace("PEER", "Elsewhere")));
+        assert!(unknown.code == 2 && unknown.err.contains(&format!("Cluster-P ({cap})")), "{line}: {unknown:?}");
+        assert_eq!(agent.fake.take().into_iter().map(|call| call.0).collect::<Vec<_>>(), ["peer_list"], "{line}");
+    }
+}
+
+#[test]
+fn a_vm_shows_its_bandwidth_as_a_rate_and_each_sentence_once() {
+    let mut vm = samples::vm_detail();
+    // 3 MiB in ten minutes.
+    vm.status.last_point_at = Some(Utc(UnixMillis(samples::at().0.0 + 600_000)));
+    vm.status.next = next(Need::Due, "bring it up");
+    vm.status.health_details[0].remedy = Some("bring it up".to_owned());
+    let shown = vm.text(&terminal());
+    assert!(shown.contains("bandwidth     41 kbit/s on average"), "{shown}");
+    assert_eq!(shown.matches("bring it up").count(), 1, "{shown}");
+    assert!(!["epoch", "frozen", " -\n", "vm show"].iter().any(|noise| shown.contains(noise)), "{shown}");
+    // One change set at the start of a window has the changes of a whole interval.
+    (vm.status.last_point_at, vm.testing_interval_ms) = (Some(samples::at()), None);
+    vm.statistics.as_mut().unwrap().cycles = 1;
+    assert!(vm.text(&terminal()).contains(" 838 kbit/s"));
+}
+
+#[test]
+fn a_failover_shows_the_agents_next_step_and_none_of_its_own() {
+    let mut status = samples::failover_status();
+    status.next = None;
+    let shown = status.text(&terminal());
+    assert!(shown.starts_with("VirtualMachine_Workload runs at this site, on r1.\n"), "{shown}");
+    assert!(!["right to run", "next", "now"].iter().any(|noise| shown.contains(noise)), "{shown}");
+    status.next = next(Need::Waiting, "the guest is shutting down");
+    assert!(status.text(&terminal()).ends_with("now         the guest is shutting down\n"));
+}
+
+#[test]
+fn vms_are_counted_and_listed_by_their_phase() {
+    let vm = |phase| {
+        let mut vm = samples::vm_status();
+        (vm.phase, vm.state) = (phase, ReplicationState::Replicating);
+        vm
+    };
+    let vms = [Phase::Sending, Phase::Branched, Phase::Test, Phase::Reversing, Phase::FailedOver, Phase::Returning];
+    let vms = Vec::from(vms.map(Some).map(vm));
+    assert_eq!(
+        crate::noun::status::counted(&vms),
+        "1 sent, 0 received, 0 not replicated, 1 branched, 1 on test, 2 failed over, 1 catching up"
+    );
+    assert_eq!(vms.text(&terminal()).matches("replicating").count(), 1);
+    assert_eq!(crate::noun::status::counted(&[vm(None)]), "1", "an agent of 0.1.0 reports no phase");
+}
