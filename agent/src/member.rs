@@ -30,7 +30,7 @@ use crate::cap_address::{self, CapAddressKeeper};
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::{
-    believing, gossiping, group, readdressing, renewal, returning, rollback, rotation, twins,
+    gossiping, group, readdressing, renewal, returning, rollback, rotation, trust_view, twins,
 };
 use crate::cluster::owner;
 use crate::cluster::owner::draining;
@@ -159,7 +159,7 @@ impl Membership {
         let cap_address = setup.cap_address(&enrolment.found).await?;
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
-        let remembered = believing::at_first(&trust, &identity_files, &enrolment, &kv).await?;
+        let remembered = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
         // From here on this node listens: an earlier caller would be refused as unknown.
         for alpn in [Alpn::Control, Alpn::Data] {
             calls.endpoint(alpn).set_identity(identity.clone())?;
@@ -210,7 +210,7 @@ impl Membership {
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &identity_files);
         membership.run(renewal::run(node.clone(), identity_files.clone()));
-        membership.run(believing::follow_lists(node.clone(), wire, identity_files));
+        membership.run(trust_view::follow_lists(node.clone(), wire, identity_files));
         membership.run(found(node.clone(), membership.enrolment.found.clone(), remembered.clone()));
         membership.run(rollback::ask_after_start(node.clone(), remembered));
         membership.run(watch_disk(node.clone(), health, membership.broken.clone()));

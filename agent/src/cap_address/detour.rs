@@ -54,9 +54,9 @@ impl Detour {
 
     fn lead(&mut self) -> io::Result<()> {
         let (device, interface) = (self.device.if_index()?, self.interface);
-        self.kernel.begin_to_look(device)?;
+        self.kernel.add_ingress(device)?;
         self.kernel.redirect(&WRITTEN, device, interface)?;
-        self.looks = self.kernel.begin_to_look(interface)?;
+        self.looks = self.kernel.add_ingress(interface)?;
         for frames in &HEARD {
             // If a killed agent left filters, it also added the ingress hook.
             self.looks |= self.kernel.copy_no_more(frames, interface)?;
@@ -69,7 +69,7 @@ impl Detour {
         for frames in &HEARD {
             self.kernel.copy_no_more(frames, self.interface)?;
         }
-        if self.looks { self.kernel.end_to_look(self.interface) } else { Ok(()) }
+        if self.looks { self.kernel.remove_ingress(self.interface) } else { Ok(()) }
     }
 }
 

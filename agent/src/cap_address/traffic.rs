@@ -32,7 +32,7 @@ pub struct Frames {
 
 impl Rtnetlink {
     /// Adds the ingress hook to the interface `index`; returns whether it was missing.
-    pub fn begin_to_look(&mut self, index: u32) -> io::Result<bool> {
+    pub fn add_ingress(&mut self, index: u32) -> io::Result<bool> {
         let mut message = at(index);
         (message.header.handle, message.header.parent) = (TcHandle { major: u16::MAX, minor: 0 }, TcHandle::INGRESS);
         message.attributes.push(TcAttribute::Kind("ingress".to_owned()));
@@ -43,7 +43,7 @@ impl Rtnetlink {
     }
 
     /// Ends [`Rtnetlink::begin_to_look`], unless somebody else has come to use it.
-    pub fn end_to_look(&mut self, index: u32) -> io::Result<()> {
+    pub fn remove_ingress(&mut self, index: u32) -> io::Result<()> {
         let mut message = at(index);
         message.header.parent = INCOMING;
         let mut filters = 0;

@@ -87,7 +87,7 @@ pub struct Uses {
 
 /// What an operator may do with a replica's files on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum FileStatus {
     /// They stay, for this reason.
     Used(&'static str),
     /// Another node has taken the replica over: they are removed automatically, or now.
@@ -121,20 +121,20 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
 }
 
 /// The status of files; `files` is `None` if they have no readable manifest, and so prove nothing.
-pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> Standing {
-    let Some(files) = files else { return Standing::Used("its manifest cannot be read") };
+pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> FileStatus {
+    let Some(files) = files else { return FileStatus::Used("its manifest cannot be read") };
     match kept_for(replica, me, files) {
-        None => Standing::Superseded,
-        Some(Keep::Unknown) if !uses.told => Standing::Used("the VM service does not say which VMs use it"),
+        None => FileStatus::Superseded,
+        Some(Keep::Unknown) if !uses.told => FileStatus::Used("the VM service does not say which VMs use it"),
         Some(Keep::Unknown) if uses.by_vm || files.registered => {
-            Standing::Used("a VM of this node may have its disks there")
+            FileStatus::Used("a VM of this node may have its disks there")
         }
-        Some(Keep::Unknown) if uses.written => Standing::Used("it has disks that the VM wrote here after a failover"),
-        Some(Keep::Unknown) if files.branches => Standing::Used("it has a branch of which there is no other copy"),
-        Some(Keep::Unknown) if files.in_use => Standing::Used("it is being read"),
-        Some(Keep::Unknown) => Standing::Ended,
-        Some(Keep::Branch) => Standing::Used("it has a branch of which there is no other copy"),
-        Some(_) => Standing::Used("the cluster keeps the replica here"),
+        Some(Keep::Unknown) if uses.written => FileStatus::Used("it has disks that the VM wrote here after a failover"),
+        Some(Keep::Unknown) if files.branches => FileStatus::Used("it has a branch of which there is no other copy"),
+        Some(Keep::Unknown) if files.in_use => FileStatus::Used("it is being read"),
+        Some(Keep::Unknown) => FileStatus::Ended,
+        Some(Keep::Branch) => FileStatus::Used("it has a branch of which there is no other copy"),
+        Some(_) => FileStatus::Used("the cluster keeps the replica here"),
     }
 }
 
@@ -221,8 +221,8 @@ mod tests {
     fn an_operator_may_remove_only_what_nobody_can_need() {
         let of = |replica: Option<&Replica>, files, uses| standing(replica, ME, files, uses);
         let told = Uses { told: true, ..Uses::default() };
-        assert_eq!(of(None, Some(FILES), told), Standing::Ended);
-        assert_eq!(of(Some(&moved_on()), Some(FILES), told), Standing::Superseded);
+        assert_eq!(of(None, Some(FILES), told), FileStatus::Ended);
+        assert_eq!(of(Some(&moved_on()), Some(FILES), told), FileStatus::Superseded);
         let here = Replica { holder: ME, ..moved_on() };
         for (replica, files, uses) in [
             (Some(&here), Some(FILES), told),
@@ -234,7 +234,7 @@ mod tests {
             (None, Some(Files { in_use: true, ..FILES }), told),
             (None, Some(Files { registered: true, ..FILES }), told),
         ] {
-            assert!(matches!(of(replica, files, uses), Standing::Used(_)), "{files:?} {uses:?}");
+            assert!(matches!(of(replica, files, uses), FileStatus::Used(_)), "{files:?} {uses:?}");
         }
     }
 

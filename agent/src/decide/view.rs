@@ -1,4 +1,4 @@
-//! The one view of a VM: its phase, its health in that phase and its next step, out of its record and what nodes report.
+//! The one view of a VM: its phase, its health and its next step, out of its record and what nodes report.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::loss::{self, LossIfDied};

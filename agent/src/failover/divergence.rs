@@ -40,7 +40,7 @@ impl Failover {
         for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
             if let Some(rival) = state.vm(*vm).rival {
                 let (vm, rival) = (*vm, rival.clone());
-                self.work(vm, |this| async move { this.face(vm, rival).await });
+                self.work(vm, |this| async move { this.apply_resolution(vm, rival).await });
             } else if state.vm(*vm).departure.is_none() && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
                 let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
                 self.node.tasks.spawn(async move {
@@ -93,7 +93,7 @@ impl Failover {
     }
 
     /// Carries out here what was decided about a branch at the other cluster.
-    async fn face(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
+    async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         self.set_lock(vm, true).await?;
         self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {

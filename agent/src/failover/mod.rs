@@ -7,7 +7,7 @@
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `old_tests`: every node ends what is left of tests that nobody wants any more;
 //! - `network`, `seed_image`: what its adapters have, and how the guest gets it;
-//! - `given_up`: a node that was held for gone for good ends what it still runs;
+//! - `given_up`: a node that was given up stops what it still runs;
 //! - `departing`: the node that sends a VM stops it, releases it and offers it to the other cluster;
 //! - `kept`: the other copies list what a completed failover has left;
 //! - `obstacles`: every node looks for what keeps a replica from running there, on quiet days too;

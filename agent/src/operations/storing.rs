@@ -10,7 +10,7 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::leftover::{Left, Standing};
+use crate::decide::leftover::{FileStatus, Left};
 use crate::keep::replicas::stored::Stored;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
@@ -103,7 +103,7 @@ pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRe
             let message = format!("the files of {vm} in {} are needed: {why}", folder.display());
             Refusal::new(Class::Refused, "in_use", message).field("vm")
         };
-        if let Standing::Used(why) = standing {
+        if let FileStatus::Used(why) = standing {
             return Err(in_use(why).remedy(match node.state().replicas.contains(&id) {
                 true => "end its replication first: `landfall vm disable`",
                 false => "once no VM uses its disks, and nobody needs its points, remove the folder by hand",
@@ -123,7 +123,7 @@ pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRe
 }
 
 /// The VM that is meant, out of those with files here.
-fn named(vm: &VmSelector, stored: &[(Stored, Standing)]) -> Result<VmId, Refusal> {
+fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refusal> {
     let names: BTreeSet<(VmId, &str)> =
         stored.iter().map(|(stored, _)| (stored.vm, stored.name.as_deref().unwrap_or_default())).collect();
     vm.resolve(names).map_err(|refusal| match refusal.class {
@@ -140,7 +140,8 @@ fn named(vm: &VmSelector, stored: &[(Stored, Standing)]) -> Result<VmId, Refusal
 /// What is left here of replicas that have ended, by storage location.
 pub(super) async fn ended(control: &Parts) -> Result<Vec<Left>, Refusal> {
     let mut left: BTreeMap<String, (usize, u64)> = BTreeMap::new();
-    for (stored, _) in control.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == Standing::Ended)
+    for (stored, _) in
+        control.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
     {
         let at = left.entry(format!("{}:{}", control.node.name, stored.storage)).or_default();
         *at = (at.0 + 1, at.1.saturating_add(stored.bytes));

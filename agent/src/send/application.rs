@@ -7,7 +7,7 @@ use landfall_proto::message::reading::{GUEST_FREEZES_MAX, GuestFreeze};
 use landfall_vm::instant::Instant;
 use landfall_vm::service::FreezeMethod;
 
-use super::{Line, Sender};
+use super::{Sender, SenderState};
 
 impl Sender {
     /// The interval of this VM's application-consistent points. Without older points the next cycle would replace each.
@@ -16,7 +16,7 @@ impl Sender {
     }
 
     /// Whether the guest is to be frozen for the next instant.
-    pub(super) async fn wants_application(&self, line: &mut Line) -> bool {
+    pub(super) async fn wants_application(&self, line: &mut SenderState) -> bool {
         let Some(every) = self.application_interval() else {
             line.application.failed = None;
             self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
@@ -38,7 +38,7 @@ impl Sender {
     }
 
     /// Records an instant for which the guest was to be frozen.
-    pub(super) fn record_application(&self, line: &mut Line, instant: &Instant) {
+    pub(super) fn record_application(&self, line: &mut SenderState, instant: &Instant) {
         if instant.frozen.method == FreezeMethod::Off {
             line.application.failed = None;
             self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
@@ -47,7 +47,7 @@ impl Sender {
         }
     }
 
-    fn record_freeze(&self, line: &mut Line, micros: u64, failure: Option<String>) {
+    fn record_freeze(&self, line: &mut SenderState, micros: u64, failure: Option<String>) {
         let at = self.node.outside.clock.wall();
         line.application.tried(failure.is_none(), at);
         let overdue = self.application_interval().is_some_and(|every| line.application.is_overdue(every, at));

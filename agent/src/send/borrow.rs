@@ -19,7 +19,7 @@ use landfall_replica::image::tree::content_root_of;
 use super::capture::lost_index;
 use super::record::{PointContent, Record};
 use super::senders::Senders;
-use super::{Line, Sender, room};
+use super::{Sender, SenderState, room};
 use crate::node::blocking::blocking;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -58,7 +58,7 @@ impl Senders {
 impl Sender {
     /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
     /// later comparison is intended.
-    pub(super) async fn borrow_indexes(&self, line: &mut Line, newest: Option<Tip>) {
+    pub(super) async fn borrow_indexes(&self, line: &mut SenderState, newest: Option<Tip>) {
         let is_first = !std::mem::replace(&mut line.borrowed, true);
         let own = line.record.acknowledged.as_ref().map(|content| content.tip);
         let Some(tip) = newest.filter(|_| is_first && own != newest) else { return };

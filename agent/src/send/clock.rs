@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::endpoint::Target;
 
-use super::{Line, Sender};
+use super::{Sender, SenderState};
 use crate::node::question;
 
 /// How often the other side is asked: clocks drift by seconds in days, and are set wrong by people at any time.
@@ -15,7 +15,7 @@ const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
 impl Sender {
     /// Asks for the other side's clock if that is due. The answer was read about half-way between question and answer.
-    pub(super) async fn compare_clocks(&self, line: &mut Line) {
+    pub(super) async fn compare_clocks(&self, line: &mut SenderState) {
         let clock = &self.node.outside.clock;
         let asked = clock.now();
         if line.clock_asked.is_some_and(|before| asked.since(before) < ASK_INTERVAL) {

@@ -9,7 +9,7 @@ use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
 use super::session::{Session, Trouble};
-use super::{EXTENTS_AHEAD, Line, Sender};
+use super::{EXTENTS_AHEAD, Sender, SenderState};
 use crate::decide::flight::{Back, Fate, back, fate};
 use crate::node::blocking::blocking;
 use crate::send::transfers::Turn;
@@ -17,7 +17,7 @@ use landfall_replica::image::ChangeSetReader;
 
 impl Sender {
     /// Decides what becomes of the change set in flight, by what the holder has.
-    pub(super) async fn reconcile_flight(&self, line: &mut Line, session: &Session) -> Result<(), Trouble> {
+    pub(super) async fn reconcile_flight(&self, line: &mut SenderState, session: &Session) -> Result<(), Trouble> {
         let Some(flight) = &line.flight else { return Ok(()) };
         match fate(flight, session.newest, session.staged, &self.primary.vm.disks) {
             Fate::Resend => Ok(()),
@@ -40,7 +40,7 @@ impl Sender {
         }
     }
 
-    pub(super) async fn drop_flight(&self, line: &mut Line) -> Result<(), Trouble> {
+    pub(super) async fn drop_flight(&self, line: &mut SenderState) -> Result<(), Trouble> {
         line.flight = None;
         let sender_folder = self.sender_folder.clone();
         Ok(blocking(move || {
@@ -51,7 +51,7 @@ impl Sender {
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
-    pub(super) async fn fall_back(&self, line: &mut Line, trouble: &Trouble) -> Result<(), Trouble> {
+    pub(super) async fn fall_back(&self, line: &mut SenderState, trouble: &Trouble) -> Result<(), Trouble> {
         let back = match trouble {
             Trouble::Refused(refusal) => back(Code::of(refusal)),
             Trouble::Spoilt(_) => Back::Recapture,
@@ -70,7 +70,7 @@ impl Sender {
     /// Sends the change set in flight, from where the holder already has it.
     pub(super) async fn send_flight(
         &self,
-        line: &Line,
+        line: &SenderState,
         session: &mut Session,
         turn: &mut Turn,
     ) -> Result<(Point, bool), Trouble> {
@@ -125,7 +125,12 @@ impl Sender {
 
     /// Records that the change set in flight is durable at the other side. If the holder could not confirm that it
     /// still is the holder, this is no acknowledgement, and the next session goes to the newest known location.
-    pub(super) async fn acknowledged(&self, line: &mut Line, mut point: Point, confirmed: bool) -> Result<(), Trouble> {
+    pub(super) async fn acknowledged(
+        &self,
+        line: &mut SenderState,
+        mut point: Point,
+        confirmed: bool,
+    ) -> Result<(), Trouble> {
         let Some(flight) = line.flight.take() else { return Ok(()) };
         if !confirmed {
             point.state = PointState::Unconfirmed;
@@ -147,7 +152,7 @@ impl Sender {
     }
 
     /// Shows the newest point that counts, and a newer one that does not yet.
-    pub(super) fn show_points(&self, line: &Line) {
+    pub(super) fn show_points(&self, line: &SenderState) {
         let (newest, unconfirmed) = line.record.newest();
         self.figures.send_modify(|figures| {
             figures.acknowledged = newest.cloned();

@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
-use super::{Line, Sender};
+use super::{Sender, SenderState};
 use crate::decide::cycle::Cycle;
 use crate::decide::resync::{self, Indexes};
 use crate::decide::window::Ended;
@@ -52,7 +52,7 @@ pub(super) fn is_busy(trouble: &Trouble) -> bool {
 impl Sender {
     /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and
     /// so restarts the sender.
-    pub(super) async fn hold_back(&self, line: &Line) {
+    pub(super) async fn hold_back(&self, line: &SenderState) {
         if self.primary.paused.is_some() {
             self.activity(Activity::Paused);
             std::future::pending::<()>().await;
@@ -66,7 +66,7 @@ impl Sender {
     }
 
     /// Forgets what the holder has if an operator's request for a comparison is pending.
-    pub(super) async fn forget_if_asked(&self, line: &mut Line) {
+    pub(super) async fn forget_if_asked(&self, line: &mut SenderState) {
         if !self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked)) {
             return;
         }
@@ -106,7 +106,7 @@ impl Sender {
     }
 
     /// Shows the change set that is about to be sent.
-    pub(super) async fn record_flight(&self, line: &Line) {
+    pub(super) async fn record_flight(&self, line: &SenderState) {
         let Some(flight) = &line.flight else { return };
         let spool = self.sender_folder.spool();
         let length = blocking(move || Ok(std::fs::metadata(&spool).map_or(0, |found| found.len())));
@@ -115,7 +115,7 @@ impl Sender {
         self.figures.send_modify(|figures| figures.in_flight = Some(shown));
     }
 
-    pub(super) fn begin_count(&self, line: &Line, pace: &Cycle) -> Begun {
+    pub(super) fn begin_count(&self, line: &SenderState, pace: &Cycle) -> Begun {
         let sent_bytes = self.tally.traffic().sent_bytes;
         Begun { due: pace.due(), missed: pace.missed(), sent_bytes, first: line.record.points.is_empty() }
     }

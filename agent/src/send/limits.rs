@@ -18,7 +18,7 @@ use crate::decide::pacing::{self, Bucket};
 
 /// A limit and its usage.
 #[derive(Debug, Default)]
-struct Line {
+struct SenderState {
     /// Bytes a second.
     rate: Option<u64>,
     bucket: Bucket,
@@ -27,15 +27,15 @@ struct Line {
 /// The limits of this node's senders.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
-    node: Arc<Mutex<Line>>,
-    vms: Arc<Mutex<BTreeMap<VmId, Arc<Mutex<Line>>>>>,
+    node: Arc<Mutex<SenderState>>,
+    vms: Arc<Mutex<BTreeMap<VmId, Arc<Mutex<SenderState>>>>>,
 }
 
 /// One sender's limits.
 #[derive(Clone, Debug)]
 pub struct Pace {
-    node: Arc<Mutex<Line>>,
-    vm: Arc<Mutex<Line>>,
+    node: Arc<Mutex<SenderState>>,
+    vm: Arc<Mutex<SenderState>>,
 }
 
 /// The node that sends `primary`, according to the committed state.
@@ -87,7 +87,7 @@ impl Pace {
     /// Charges `bytes` to the limits. Returns how long to wait before writing them.
     pub fn take(&self, clock: &dyn Clock, bytes: usize) -> Duration {
         let (now, bytes) = (clock.now(), bytes as u64);
-        let wait = |line: &Mutex<Line>| {
+        let wait = |line: &Mutex<SenderState>| {
             let mut line = line.lock();
             line.rate.map_or(Duration::ZERO, |rate| line.bucket.take(now, bytes, rate))
         };

@@ -11,14 +11,14 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::model::Primary;
 
 use super::session::Trouble;
-use super::{Line, Sender};
+use super::{Sender, SenderState};
 
 /// How long a question to the CAP may take, retries included.
 const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
 impl Sender {
     /// Follows a new notice. An old one is not followed again: if it led nowhere, the CAP has the better answer.
-    pub(super) fn listen(&mut self, line: &mut Line) {
+    pub(super) fn listen(&mut self, line: &mut SenderState) {
         let Some(heard) = self.heard.borrow().clone() else { return };
         if line.heard.is_some_and(|known| heard.epoch <= known) {
             return;
@@ -30,14 +30,14 @@ impl Sender {
         }
     }
 
-    pub(super) fn follow(&self, line: &mut Line, to: Location) {
+    pub(super) fn follow(&self, line: &mut SenderState, to: Location) {
         if line.at.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
             line.at = Some(to);
         }
     }
 
     /// The last known location of the replica, else the CAP's answer.
-    pub(super) async fn locate(&mut self, line: &mut Line) -> Result<Location, Trouble> {
+    pub(super) async fn locate(&mut self, line: &mut SenderState) -> Result<Location, Trouble> {
         if let Some(at) = &line.at {
             return Ok(at.clone());
         }

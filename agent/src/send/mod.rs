@@ -98,7 +98,7 @@ pub struct Sender {
     pub tally: Tally,
 }
 
-struct Line {
+struct SenderState {
     at: Option<Location>,
     /// The assignment of the newest notice that was followed.
     heard: Option<Epoch>,
@@ -150,7 +150,7 @@ impl Sender {
             (Record { relationship, ..Record::default() }, None)
         });
         self.tally.load(&self.sender_folder.folder).await;
-        let mut line = Line {
+        let mut line = SenderState {
             at: None,
             heard: None,
             record,
@@ -193,7 +193,7 @@ impl Sender {
     }
 
     /// Brings one instant to the other side, however many tries it takes.
-    async fn one_cycle(&mut self, line: &mut Line) {
+    async fn one_cycle(&mut self, line: &mut SenderState) {
         let mut failures = 0;
         let mut redirects = 0;
         let began = self.node.outside.clock.now();
@@ -273,7 +273,7 @@ impl Sender {
     }
 
     /// One try: everything that is still missing for the point that is due.
-    async fn attempt(&mut self, line: &mut Line) -> Result<(), Trouble> {
+    async fn attempt(&mut self, line: &mut SenderState) -> Result<(), Trouble> {
         let was_unadmitted = std::mem::replace(&mut line.unadmitted, true);
         self.listen(line);
         let at = self.locate(line).await?;
@@ -323,7 +323,7 @@ impl Sender {
         self.figures.send_modify(|figures| activity.word().clone_into(&mut figures.activity));
     }
 
-    async fn open(&mut self, line: &Line, at: &Location) -> Result<Session, Trouble> {
+    async fn open(&mut self, line: &SenderState, at: &Location) -> Result<Session, Trouble> {
         let hello = Hello::Send {
             vm: self.primary.vm.id,
             epoch: at.epoch,
@@ -349,7 +349,7 @@ impl Sender {
     }
 
     /// Stores the holder's list of points durably: if the holder dies, only the sender knows them.
-    async fn learn(&self, line: &mut Line, session: &Session) -> Result<(), Trouble> {
+    async fn learn(&self, line: &mut SenderState, session: &Session) -> Result<(), Trouble> {
         if !line.record.learn(&session.points) {
             return Ok(());
         }
@@ -371,9 +371,9 @@ impl Sender {
 }
 
 /// Ends an idle session if another VM waits for its slot.
-async fn make_room(line: &mut Line) {
+async fn make_room(line: &mut SenderState) {
     match &mut line.session {
-        Some(session) => session.is_in_the_way().await,
+        Some(session) => session.slot_wanted().await,
         None => std::future::pending().await,
     }
     if let Some(session) = line.session.take() {

@@ -23,7 +23,7 @@ use super::capture::{Base, SenderFolder, nanos};
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
-use super::reshape::turned;
+use super::reshape::format_change;
 use super::room;
 use super::session::{Session, Trouble};
 use super::slices::{Origin, Reading};
@@ -43,7 +43,7 @@ pub(super) async fn base(
     session: &mut Session,
 ) -> Result<(Base, Written), Trouble> {
     let now = sender.node.vms.vm(sender.primary.vm.id);
-    if let Some(refusal) = now.and_then(|now| turned(&sender.primary.vm, &now.vm)) {
+    if let Some(refusal) = now.and_then(|now| format_change(&sender.primary.vm, &now.vm)) {
         return Err(Trouble::Here(refusal));
     }
     let mut indexes = Indexes::Lost;

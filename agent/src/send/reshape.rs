@@ -25,7 +25,7 @@ impl Senders {
                 continue;
             };
             let now = report.vm.without(&primary.excluded);
-            let is_other = shrank(&primary.vm, &now) || turned(&primary.vm, &now).is_some();
+            let is_other = shrank(&primary.vm, &now) || format_change(&primary.vm, &now).is_some();
             if now == primary.vm || now.disks.is_empty() || is_other || !self.begin_step(vm) {
                 continue;
             }
@@ -78,7 +78,7 @@ fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
 /// Refuses to follow a VM whose raw image is now reported in another format under the same name. After a migration the
 /// new node may have probed the image's format, and a guest controls what a probe finds. The VM service of the old node
 /// does not probe.
-pub(super) fn turned(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
+pub(super) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     let was_raw = |image: &&LaunchImage| {
         let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
         !image.raw && before.launch.images.iter().any(is_same)
@@ -147,7 +147,7 @@ mod tests {
             let image = LaunchImage { target: "vda".parse().unwrap(), path: path.to_owned(), raw };
             VmSpec { launch: Launch { command: vec!["qemu".to_owned()], images: vec![image] }, ..vm(&[("vda", 100)]) }
         };
-        let refusal = turned(&with("disk.img", true), &with("disk.img", false)).unwrap();
+        let refusal = format_change(&with("disk.img", true), &with("disk.img", false)).unwrap();
         assert!(refusal.remedy.unwrap().contains("landfall vm enable"), "{}", refusal.message);
         for (before, now) in [
             (with("disk.img", true), with("disk.img", true)),
@@ -155,7 +155,7 @@ mod tests {
             (with("disk.raw", true), with("disk.qcow2", false)),
             (vm(&[("vda", 100)]), with("disk.img", false)),
         ] {
-            assert_eq!(turned(&before, &now), None);
+            assert_eq!(format_change(&before, &now), None);
         }
     }
 }

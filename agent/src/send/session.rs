@@ -183,7 +183,7 @@ impl Session {
     }
 
     /// Completes when another VM waits for this session's slot at the other node.
-    pub async fn is_in_the_way(&mut self) {
+    pub async fn slot_wanted(&mut self) {
         self.place.wanted().await;
     }
 

@@ -16,7 +16,7 @@ use super::capture::{Base, SenderFolder, Subject, capture, lost_index};
 use super::extent_range;
 use super::session::{Session, Trouble};
 use super::slices::{BUSY_PAUSE, BUSY_TRIES, Origin, open_at};
-use super::{Line, Sender};
+use super::{Sender, SenderState};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
@@ -104,7 +104,7 @@ impl Sender {
     /// Takes an instant, and spools what differs there from `base`.
     pub(super) async fn take_instant(
         &self,
-        line: &mut Line,
+        line: &mut SenderState,
         (base, mut written): (Base, Written),
         session: &Session,
     ) -> Result<(), Trouble> {

@@ -1,6 +1,5 @@
 //! Who belongs to the cluster: enrolment, joining, certificates, the CA and the consensus group.
 
-pub mod believing;
 pub mod enrolment;
 pub mod gossiping;
 pub mod group;
@@ -12,4 +11,5 @@ pub mod renewal;
 pub mod returning;
 pub mod rollback;
 pub mod rotation;
+pub mod trust_view;
 pub mod twins;

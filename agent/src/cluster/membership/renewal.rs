@@ -84,7 +84,7 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
         } else if let Err(refusal) = follow_retired(&node, &identity_files).await {
             tracing::debug!(%refusal, "no node says whether this one's CA was retired");
         }
-        settled = say_so(&node, &identity_files).await;
+        settled = commit_rotated(&node, &identity_files).await;
     }
 }
 
@@ -147,7 +147,7 @@ fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
 
 /// Commits that this node has a certificate of the new CA, and its key if the node may issue. Returns whether this
 /// node's part in the rotation is done.
-async fn say_so(node: &Node, identity_files: &IdentityFiles) -> bool {
+async fn commit_rotated(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // One that has just joined has not yet applied what it was sent.
     let Some(rotation) = &state.ca.rotation else { return !node.cas().rotating };

@@ -18,8 +18,8 @@ use landfall_proto::redirects::NodeAddresses;
 use landfall_proto::trust::TrustView;
 use landfall_proto::{Class, Refusal};
 
-use crate::cluster::membership::believing::own_trust;
 use crate::cluster::membership::enrolment::IdentityFiles;
+use crate::cluster::membership::trust_view::own_trust;
 use crate::cluster::membership::{join, readdressing, renewal};
 use crate::node::Node;
 use crate::node::answers::mismatched;

@@ -160,7 +160,7 @@ impl Receiver {
                 if failed.contains_key(&vm) {
                     continue;
                 }
-                let is_notified = !self.pending.take_untold(vm);
+                let is_notified = !self.pending.take_unnotified(vm);
                 if is_notified && settled.get(&vm) == Some(&now) {
                     continue;
                 }

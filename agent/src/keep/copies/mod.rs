@@ -41,7 +41,7 @@ pub struct Pending(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     joining: BTreeMap<VmId, BTreeSet<MemberId>>,
-    untold: BTreeSet<VmId>,
+    unnotified: BTreeSet<VmId>,
 }
 
 impl Pending {
@@ -67,13 +67,13 @@ impl Pending {
     }
 
     /// Records that a copy of `vm` may not know what to list.
-    pub fn untold(&self, vm: VmId) {
-        self.with(|inner| inner.untold.insert(vm));
+    pub fn unnotified(&self, vm: VmId) {
+        self.with(|inner| inner.unnotified.insert(vm));
     }
 
     /// Whether a copy of `vm` may not know it; from now on it counts as notified.
-    pub fn take_untold(&self, vm: VmId) -> bool {
-        self.with(|inner| inner.untold.remove(&vm))
+    pub fn take_unnotified(&self, vm: VmId) -> bool {
+        self.with(|inner| inner.unnotified.remove(&vm))
     }
 
     /// The nodes besides the holder `me` that must have staged a change set of `replica`, as it is committed now,

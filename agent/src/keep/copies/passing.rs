@@ -157,7 +157,7 @@ impl Passing {
     ) -> Result<(), Refusal> {
         loop {
             if let Some((since, refusal)) = self.failed.get(&member)
-                && (since.elapsed() >= COPY_PATIENCE || !mends(refusal) || !self.others().contains(&member))
+                && (since.elapsed() >= COPY_PATIENCE || !is_retryable(refusal) || !self.others().contains(&member))
             {
                 return Err(refusal.clone());
             }
@@ -244,7 +244,7 @@ impl Passing {
             handle.spawn(async move {
                 let answered = async { sent.is_ok() && matches!(link.receive().await, Ok(PassAnswer::Applied(_))) };
                 if !timeout(APPLY_DEADLINE, answered).await.unwrap_or(false) {
-                    pending.untold(vm);
+                    pending.unnotified(vm);
                 }
             });
         }
@@ -318,7 +318,7 @@ async fn left(node: Node, pending: Pending, vm: VmId, member: MemberId) -> Refus
 }
 
 /// Whether a retry may succeed after this refusal.
-fn mends(refusal: &Refusal) -> bool {
+fn is_retryable(refusal: &Refusal) -> bool {
     refusal.class == Class::Unreachable || Code::of(refusal) == Some(Code::ReplicaInUse)
 }
 

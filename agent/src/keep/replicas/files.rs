@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::Replicas;
 use super::stored::{STAT_BLOCK, Stored, all_at, size_of};
-use crate::decide::leftover::{self, Files, Standing, Uses};
+use crate::decide::leftover::{self, FileStatus, Files, Uses};
 use crate::decide::placement::is_outdated;
 use crate::node::Node;
 use crate::node::answers::fits;
@@ -33,7 +33,7 @@ const FILE_MAX: u64 = 256 << 10;
 
 impl Replicas {
     /// The files stored on this node, with their status.
-    pub async fn stored(&self) -> Result<Vec<(Stored, Standing)>, Refusal> {
+    pub async fn stored(&self) -> Result<Vec<(Stored, FileStatus)>, Refusal> {
         let locations = self.node.config.storage.clone();
         let vms = self.node.vms.vms();
         let reported = vms.clone();
@@ -50,7 +50,7 @@ impl Replicas {
         Ok(judged.collect())
     }
 
-    fn standing(&self, state: &State, stored: &Stored, told: bool, by_vm: bool) -> Standing {
+    fn standing(&self, state: &State, stored: &Stored, told: bool, by_vm: bool) -> FileStatus {
         let (node, vm) = (&self.node, stored.vm);
         let files = stored.manifest.as_ref().map(|manifest| Files {
             epoch: manifest.epoch,
@@ -63,7 +63,7 @@ impl Replicas {
 
     /// What is stored on this node of VMs after `after`, as much as fits into an answer, and whether there is more.
     pub async fn stored_after(&self, after: Option<VmId>) -> Result<(Vec<StoredFiles>, bool), Refusal> {
-        let files = |(stored, standing): (Stored, Standing)| StoredFiles {
+        let files = |(stored, standing): (Stored, FileStatus)| StoredFiles {
             vm: stored.vm,
             name: stored.name,
             storage: stored.storage,
@@ -71,9 +71,9 @@ impl Replicas {
             bytes: stored.bytes,
             changed: stored.changed,
             usage: match standing {
-                Standing::Used(why) => FilesUse::Needed(why.to_owned()),
-                Standing::Superseded => FilesUse::Superseded,
-                Standing::Ended => FilesUse::Ended,
+                FileStatus::Used(why) => FilesUse::Needed(why.to_owned()),
+                FileStatus::Superseded => FilesUse::Superseded,
+                FileStatus::Ended => FilesUse::Ended,
             },
         };
         Ok(page(self.stored().await?.into_iter().map(files).collect(), after))

@@ -23,7 +23,7 @@ pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust
 /// Restores the trust that this node had when it stopped, before it has applied anything. Its own cluster comes from
 /// the remembered list or the enrolment; paired clusters come from its log, committed or not. Returns the remembered
 /// members.
-pub async fn at_first(
+pub async fn restore_trust(
     trust: &Trust,
     identity_files: &IdentityFiles,
     enrolment: &Enrolment,
@@ -41,7 +41,7 @@ pub async fn at_first(
 /// Keeps trust, the consensus wire and the remembered list in step with the committed state: a removed member or peer
 /// is out of every connection as soon as its removal is applied here (R11).
 ///
-/// Right after a start the applied state may be older than what [`at_first`] found. A removed node is not trusted again
+/// Right after a start the applied state may be older than what [`restore_trust`] found. A removed node is not trusted again
 /// meanwhile.
 pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
     if !planted::is(Bug::SnapshotBelieved) {
