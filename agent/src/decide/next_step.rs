@@ -3,7 +3,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
-use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -264,10 +264,12 @@ impl Advice<'_> {
 
     fn sending(&self) -> Option<NextStep> {
         let peer = self.peer;
-        if self.seen.may_be_down {
+        // Until a node has sent it, the other site has nothing to start, or only old disks.
+        let is_unsent = self.vm.primary.is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
+        if self.seen.may_be_down && !is_unsent {
             return Some(self.bring_up(Side::There));
         }
-        if self.seen.is_copying {
+        if self.seen.is_copying || is_unsent {
             let what = if self.vm.lineage.is_some() { "what differs" } else { "its first copy" };
             return Some(waiting(format!("it is protected once {what} has arrived at {peer}")));
         }

@@ -458,7 +458,10 @@ fn a_planned_failover_says_what_it_waits_for() {
 
 #[test]
 fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
-    let home = &Sites::new().after(0, Action::Planned).after(1, Action::Reverse).states[0];
+    let reversing = Sites::new().after(0, Action::Planned).given(1, Action::Reverse).unwrap();
+    let unsent = reversing.moves().into_iter().find(|sites| sites.states[1].vm(VM).primary.is_some()).unwrap();
+    assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
+    let home = &reversing.settled().states[0];
     for silent_since in [None, Some(UnixMillis(9))] {
         let mut late = Reasons::of(VM);
         late.warning("point_late", "it is old", "landfall vm show web");
