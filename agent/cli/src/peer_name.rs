@@ -75,7 +75,8 @@ fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
         false => format!("give the name or the CAP of a peer: {}", joined(&choices)),
     };
     let message = format!("{} is neither the name of a paired cluster nor a fully qualified name", quoted(name));
-    Refusal::new(Class::Usage, "unknown_peer", message).field(field).remedy(remedy)
+    // Scripts know this code for a value that is no CAP.
+    Refusal::new(Class::Usage, "usage", message).field(field).remedy(remedy)
 }
 
 #[cfg(test)]
