@@ -269,7 +269,7 @@ async fn carry_out(
         is_protected = follow_reversal(vm, wait, doing, session).await?;
         answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await.unwrap_or(answer);
     }
-    session.report(&answer, |status| failover_text::summary(&request, status, is_protected))?;
+    session.report(&answer, |status| failover_text::summary(&request, &status, is_protected))?;
     hint_next(answer.shape::<FailoverStatus>()?.next, session);
     Ok(())
 }

@@ -17,7 +17,7 @@ use crate::table::{Facts, ToText, or_dash, word};
 const UNVERIFIED: &str = "unverified: not read from disk since it was received";
 
 /// What a verb has done, and what comes next. `is_protected` says that the differences of a reversal have arrived.
-pub(super) fn summary(request: &FailoverRequest, status: FailoverStatus, is_protected: bool) -> Summary {
+pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_protected: bool) -> Summary {
     let (done, name) = (request.action, &status.name);
     let is_over = Step::of(&status.step) == Some(Step::None);
     let happened = match done {
@@ -30,9 +30,9 @@ pub(super) fn summary(request: &FailoverRequest, status: FailoverStatus, is_prot
         }
         FailoverAction::Reverse if is_over => format!("The replication of {name} is reversed."),
         FailoverAction::Discard => format!("The branch of {name} is removed."),
-        _ => position(&status),
+        _ => position(status),
     };
-    let lost = lost(&status).filter(|_| done == FailoverAction::Unplanned);
+    let lost = lost(status).filter(|_| done == FailoverAction::Unplanned);
     // Only a test and a reversal leave something open that is optional: ending the test, and the way home.
     let is_open = matches!(done, FailoverAction::Test | FailoverAction::Reverse);
     let next = status.next.as_ref().filter(|next| next.need != Need::Optional || is_open);

@@ -61,7 +61,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let wait = waiting.limit();
             let path = route(&["nodes", node.as_str(), "drain"]) + &query(wait);
             let answer = session.ask(Method::POST, &path, None::<&()>, wait, "moving replicas away").await?;
-            session.report(&answer, drained)
+            session.report(&answer, |node| drained(&node))
         }
         Verb::Restore { node } => {
             let path = route(&["nodes", node.as_str(), "restore"]);
@@ -71,15 +71,15 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
 }
 
-fn drained(drained: NodeDrained) -> Summary {
-    let NodeDrained { node, remaining, .. } = &drained;
+fn drained(drained: &NodeDrained) -> Summary {
+    let NodeDrained { node, remaining, .. } = drained;
     let stay = remaining
         .iter()
         .filter_map(|left| Some(format!("The replica of {} stays: {}", left.name, left.stays.as_ref()?)));
     let summary =
         Summary::of(format!("{node} gets no new replicas, and has {} left.", counted(remaining.len(), "replica")))
             .and(stay);
-    match switch_off(&drained) {
+    match switch_off(drained) {
         Some(advice) => summary.and([advice]).next(format!("when it is back, `landfall node restore {node}`")),
         None => summary.next(format!("before you switch it off, `landfall node drain {node} --wait`")),
     }
