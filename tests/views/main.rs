@@ -126,9 +126,15 @@ async fn story(folder: &Path) {
     assert_eq!(p.vm_show(vm.into()).await.unwrap().source.as_deref(), Some("index"));
 
     // A write that tracking has missed comes with the weekly check, which is due since 1970.
+    // Each of its slices is part of a cycle: the second write lies in the second one.
     hypervisor.write_unseen(33 << 20, 6);
+    hypervisor.write_unseen(100 << 20, 7);
+    let before = hypervisor.asked().len();
     std::fs::write(at_p.join("data/senders").join(vm.to_string()).join("tracking-checked"), "0").unwrap();
     replicated(&r, hypervisor.root(), "after a check").await;
+    assert!(hypervisor.asked()[before..].iter().all(|asked| asked.known), "no instant but those of cycles");
+    let cursor = at_p.join("data/senders").join(vm.to_string()).join("tracking-checked");
+    assert!(std::fs::read_to_string(cursor).unwrap().contains(" vda "), "points are made while the check goes on");
     p.stop().await;
     r.stop().await;
 }

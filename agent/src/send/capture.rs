@@ -18,7 +18,7 @@ pub use crate::send::folder::SenderFolder;
 use crate::send::record::Record;
 use crate::send::room::{ROOM_KEPT, check_index};
 use crate::send::slices::open_at;
-use crate::send::written::Written;
+use crate::send::written::{Written, without};
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
     Baseline, ChangeSetWriter, FileStamp, HashIndex, IndexFolder, LastScan, Source, may_skip, scan, scan_ranges,
@@ -218,12 +218,10 @@ impl Job {
             let stamp = source.stamp()?;
             let began_nanos = nanos(self.clock.as_ref());
             let changed = super::slices::changed(&source, &self.views, spec)?;
-            let missed = changed.as_ref().map_or(0, |changed| self.written.missed(&spec.target, changed));
-            found.missed.extend((missed > 0).then(|| (spec.target.clone(), missed)));
-            let changed = changed.map(|changed| self.written.of(spec, changed));
             let tracked = changed.is_some();
-            let (root, read_bytes) =
+            let (root, read_bytes, missed) =
                 self.scan_disk(&indexes, writer, (number, spec), (&source, changed), stamp.as_ref())?;
+            found.missed.extend((missed > 0).then(|| (spec.target.clone(), missed)));
             found.readings.push(DiskReading { target: spec.target.clone(), tracked, read_bytes });
             if let Some(stamp) = stamp {
                 let scan = LastScan { stamp, run: self.run, stopped: self.stopped, began_nanos };
@@ -234,7 +232,8 @@ impl Job {
         Ok(found)
     }
 
-    /// The root of a disk and how much of it was read; its changes go into `writer`. Its index is kept under that root.
+    /// The root of a disk, the bytes read, and the bytes that tracking has missed. Its changes go into `writer`, and its
+    /// index is kept under that root.
     fn scan_disk(
         &self,
         indexes: &IndexFolder,
@@ -242,7 +241,7 @@ impl Job {
         (number, spec): (u16, &DiskSpec),
         (source, changed): (&Source, Option<Vec<Range<u64>>>),
         stamp: Option<&FileStamp>,
-    ) -> Result<(Root, u64), Refusal> {
+    ) -> Result<(Root, u64, u64), Refusal> {
         let known = self.known_root(&spec.target);
         let last = match &self.base {
             Base::Point(..) => known.and_then(|_| self.record.scan(&spec.target)),
@@ -250,7 +249,7 @@ impl Job {
         };
         let unchanged = last.is_some_and(|last| may_skip(last, stamp, self.run, self.stopped));
         if let Some(root) = known.filter(|_| unchanged) {
-            return Ok((root, 0));
+            return Ok((root, 0, 0));
         }
         let baseline = match known {
             Some(root) if changed.is_some() => indexes.find_to_update(&spec.target, &root)?,
@@ -273,7 +272,7 @@ impl Job {
         if known != Some(found) {
             indexes.keep(&spec.target, &found)?;
         }
-        Ok((found, spec.bytes))
+        Ok((found, spec.bytes, 0))
     }
 
     /// As [`Job::scan_disk`], but reads only `ranges`: nothing else of the disk can have changed.
@@ -284,15 +283,23 @@ impl Job {
         (number, spec): (u16, &DiskSpec),
         source: &Source,
         baseline: &HashIndex,
-        ranges: &[Range<u64>],
-    ) -> Result<(Root, u64), Refusal> {
+        reported: &[Range<u64>],
+    ) -> Result<(Root, u64, u64), Refusal> {
+        let ranges = &self.written.of(spec, reported.to_vec());
         let length = ranges.iter().map(|range| range.end - range.start).sum();
         check_index(&self.sender_folder.folder, &spec.target, length)?;
         let mut update = indexes.begin_update(&spec.target, baseline)?;
-        let mut spool = |extent| writer.append(&extent);
+        let (checked, mut differing) = (self.written.checked(&spec.target).unwrap_or_default(), Vec::new());
+        let mut spool = |extent| {
+            let range = super::extent_range(&extent);
+            let range = range.start.max(checked.start)..range.end.min(checked.end);
+            differing.extend((!range.is_empty()).then_some(range));
+            writer.append(&extent)
+        };
         let delta = scan_ranges(source, number, ranges, &mut update, &mut spool)?;
         tracing::debug!(disk = %spec.target, length, ?delta, "read what was written");
-        Ok((indexes.keep_update(&spec.target, update)?, length))
+        let missed = without(&differing, reported).iter().map(|range| range.end - range.start).sum();
+        Ok((indexes.keep_update(&spec.target, update)?, length, missed))
     }
 
     fn known_root(&self, target: &DiskTarget) -> Option<Root> {

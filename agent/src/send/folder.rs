@@ -5,18 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::id::{DiskTarget, Root};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::send::capture::discard;
 use crate::send::room::{Room, SPOOL};
-use landfall_replica::image::{IndexFolder, durable};
-
-/// How often the disks are read whole to check change tracking: a bitmap that misses a write makes wrong points with
-/// right roots.
-const CHECK_EVERY_MS: u64 = 7 * 24 * 3600 * 1000;
-/// When that was done last, in milliseconds since 1970.
-const CHECKED: &str = "tracking-checked";
+use landfall_replica::image::IndexFolder;
 
 /// Where the senders of one VM keep its indexes and its spool.
 #[derive(Clone, Debug)]
@@ -57,20 +51,6 @@ impl SenderFolder {
     /// The spool of the change set in flight.
     pub fn spool(&self) -> PathBuf {
         self.folder.join(SPOOL)
-    }
-
-    /// Whether change tracking is due to be checked. The first check is due a week after the first call. Blocks.
-    pub(super) fn is_check_due(&self, now: UnixMillis) -> Result<bool, Refusal> {
-        let last = std::fs::read_to_string(self.folder.join(CHECKED)).ok().and_then(|text| text.trim().parse().ok());
-        match last {
-            Some(last) => Ok(now.0.saturating_sub(last) >= CHECK_EVERY_MS),
-            None => self.note_check(now).map(|()| false),
-        }
-    }
-
-    /// Records the time of the check. Blocks.
-    pub(super) fn note_check(&self, now: UnixMillis) -> Result<(), Refusal> {
-        durable::replace(&self.folder.join(CHECKED), now.0.to_string().as_bytes())
     }
 
     /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never

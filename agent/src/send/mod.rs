@@ -14,6 +14,7 @@ pub mod unfollowed;
 mod application;
 mod borrow;
 pub mod capture;
+mod check;
 mod clock;
 mod flight;
 mod folder;

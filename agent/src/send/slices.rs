@@ -72,6 +72,8 @@ pub(super) struct Instants {
     pub states: watch::Receiver<Arc<State>>,
     pub vm: VmId,
     pub disk: DiskSpec,
+    /// Whether the guest gets its disk for as long as each read has taken.
+    pub shares: bool,
 }
 
 impl Origin {
@@ -83,8 +85,16 @@ impl Origin {
         }
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
         let (runtime, states) = (Handle::current(), node.consensus.watch_state());
-        let instants = Instants { service, clock, runtime, states, vm: report.vm.id, disk: disk.clone() };
+        let instants = Instants { service, clock, runtime, states, vm: report.vm.id, disk: disk.clone(), shares: true };
         Ok(Self::Instants(instants))
+    }
+
+    /// The same without pauses for the guest.
+    pub fn at_full_speed(self) -> Self {
+        match self {
+            Self::Instants(instants) => Self::Instants(Instants { shares: false, ..instants }),
+            image @ Self::Image(_) => image,
+        }
     }
 
     /// Opens the disk. Blocks.
@@ -179,7 +189,7 @@ impl Slices {
             match work(&slice.source) {
                 Ok(done) => {
                     slice.owed += self.instants.clock.now().since(began);
-                    if slice.owed >= PAUSE_LEAST {
+                    if self.instants.shares && slice.owed >= PAUSE_LEAST {
                         self.pause(std::mem::take(&mut slice.owed));
                     }
                     return Ok(done);
@@ -198,7 +208,7 @@ impl Slices {
     }
 
     fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, runtime, states, vm, disk } = &self.instants;
+        let Instants { service, clock, runtime, states, vm, disk, .. } = &self.instants;
         let mut tries = 0;
         let (standstill, instant) = loop {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.

@@ -13,14 +13,17 @@ use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
 use super::capture::{Base, SenderFolder, Subject, capture, lost_index};
+use super::check::{Cursor, Slice};
 use super::extent_range;
+use super::progress::Progress;
 use super::session::{Session, Trouble};
 use super::slices::{BUSY_PAUSE, BUSY_TRIES, Origin, open_at};
 use super::{Sender, SenderState};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
-use landfall_replica::image::{Baseline, Ranges, scan};
+use landfall_api::shapes::words::Activity;
+use landfall_replica::image::{Baseline, ExtentSink, Ranges, scan};
 use landfall_vm::instant::{Asked, Instant, Mark};
 use landfall_vm::service::{FreezeMethod, ImageFormat};
 use landfall_vm::standstill::Standstill;
@@ -35,8 +38,8 @@ pub struct Written {
     pub since: Option<Mark>,
     /// What else may differ from the index, by disk.
     pub beside: Vec<(DiskTarget, Vec<Range<u64>>)>,
-    /// What was found to differ although it was not reported as written before [`Written::since`], by disk.
-    pub unreported: Vec<(DiskTarget, Vec<Range<u64>>)>,
+    /// What this cycle reads to check the tracking.
+    pub check: Option<Slice>,
 }
 
 impl Written {
@@ -45,20 +48,19 @@ impl Written {
         let mut ranges = Ranges::new(disk.bytes);
         let beside = self.beside.iter().filter(|(target, _)| *target == disk.target);
         let beside = beside.flat_map(|(_, ranges)| ranges.iter().cloned());
-        changed.into_iter().chain(beside).for_each(|range| ranges.push(range));
+        changed.into_iter().chain(beside).chain(self.checked(&disk.target)).for_each(|range| ranges.push(range));
         ranges.finish()
     }
 
-    /// How many bytes of `disk` differ that nobody has reported, `changed` being what was written since the mark.
-    pub(super) fn missed(&self, disk: &DiskTarget, changed: &[Range<u64>]) -> u64 {
-        let found = self.unreported.iter().find(|(target, _)| target == disk);
-        let missed = found.map(|(_, found)| without(found, changed)).unwrap_or_default();
-        missed.iter().map(|range| range.end - range.start).sum()
+    /// The bytes of `disk` that this cycle checks.
+    pub(super) fn checked(&self, disk: &DiskTarget) -> Option<Range<u64>> {
+        let slice = self.check.as_ref().filter(|slice| slice.disk == *disk && !slice.range.is_empty());
+        slice.map(|slice| slice.range.clone())
     }
 }
 
 /// What of `ranges` is not in `others`; both are in order and do not overlap.
-fn without(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn without(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
     let (mut left, mut others) = (Vec::new(), others.iter().peekable());
     for range in ranges {
         let mut start = range.start;
@@ -118,14 +120,16 @@ impl Sender {
             asked
         };
         let mut begun = self.begin(asked(&written), written.since.is_some()).await?;
-        let check = written.since.is_none() && self.is_check_due(&begun.1).await?;
-        self.record_whole_reading(&begun.1, check, written.since.is_some());
-        if let Base::Point(newest, roots) = &base
-            && (check || disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)))
-        {
-            written = self.search(begun, *newest, roots, check).await?;
-            begun = self.begin(asked(&written), written.since.is_some()).await?;
+        self.record_lost_tracking(&begun.1, written.since.is_some());
+        if let Base::Point(newest, roots) = &base {
+            if disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)) {
+                written = self.search(begun, *newest, roots).await?;
+                begun = self.begin(asked(&written), written.since.is_some()).await?;
+            } else {
+                written.check = self.slice_to_check(&begun.1).await?;
+            }
         }
+        let checked = written.check.as_ref().map(|slice| slice.then.clone());
         if application {
             self.record_application(line, &begun.1);
         }
@@ -134,10 +138,15 @@ impl Sender {
         let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
         let subject = Subject { disks, base, sequence, record: &line.record, written };
         let captured = capture(&self.node.outside.clock, &self.sender_folder, subject, begun).await?;
+        if let Some(cursor) = checked {
+            let folder = self.sender_folder.folder.clone();
+            blocking(move || cursor.save(&folder)).await?;
+        }
         for (disk, bytes) in &captured.missed {
             let message = format!(
-                "disk {disk} of {}: {bytes} bytes had changed that the VM service did not report; they are sent now",
-                self.primary.vm.name
+                "disk {disk} of {}: {bytes} bytes had changed that the VM service did not report; they are sent now. \
+                 `landfall vm resync {}` compares all disks immediately",
+                self.primary.vm.name, self.primary.vm.id
             );
             self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
         }
@@ -160,7 +169,7 @@ impl Sender {
     }
 
     /// Records why tracked disks are about to be read whole, if they are.
-    fn record_whole_reading(&self, instant: &Instant, check: bool, just_marked: bool) {
+    fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
             let figures = self.figures.borrow();
             let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
@@ -171,17 +180,14 @@ impl Sender {
             instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
         let lost: Vec<&str> =
             unknown.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
-        let (code, message) = if check {
-            ("weekly_check", "once a week the disks are read to check that tracking misses no write".to_owned())
-        } else if !lost.is_empty() && !just_marked {
+        if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
-            (
-                "tracking_lost",
-                format!("there was no record of the writes to {disks}, as after a crash of QEMU or of its host"),
-            )
-        } else {
-            return;
-        };
+            let why = format!("there was no record of the writes to {disks}, as after a crash of QEMU or of its host");
+            self.record_whole_reading("tracking_lost", why);
+        }
+    }
+
+    fn record_whole_reading(&self, code: &str, message: String) {
         let whole = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
         self.figures.send_modify(|figures| figures.reading.0.read_whole = Some(whole));
     }
@@ -199,17 +205,22 @@ impl Sender {
         }
     }
 
-    /// Whether the reported writes are due to be checked against the disks.
-    async fn is_check_due(&self, instant: &Instant) -> Result<bool, Refusal> {
-        if instant.views.iter().all(|view| !view.is_tracked()) {
-            return Ok(false);
+    /// What this cycle reads for the weekly check. A failover never waits for that.
+    async fn slice_to_check(&self, instant: &Instant) -> Result<Option<Slice>, Refusal> {
+        let is_tracked =
+            |disk: &&DiskSpec| instant.views.iter().any(|view| view.target == disk.target && view.is_tracked());
+        let tracked: Vec<&DiskSpec> = self.primary.vm.disks.iter().filter(is_tracked).collect();
+        if tracked.is_empty() || self.node.state().vm(self.primary.vm.id).is_locked() {
+            return Ok(None);
         }
-        let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.wall());
-        blocking(move || {
-            let due = sender_folder.is_check_due(now)?;
-            if due { sender_folder.note_check(now).map(|()| true) } else { Ok(false) }
-        })
-        .await
+        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
+        let cursor = blocking(move || Cursor::load(&folder, now)).await?;
+        let slice = cursor.slice(&tracked, self.interval(), now);
+        if slice.is_some() && !cursor.is_open() {
+            let why = "once a week the disks are read, a slice in each cycle, to check that tracking misses no write";
+            self.record_whole_reading("weekly_check", why.to_owned());
+        }
+        Ok(slice)
     }
 
     /// Whether a normally tracked disk would have to be read whole at this instant.
@@ -220,42 +231,40 @@ impl Sender {
             && !self.sender_folder.is_untracked(&disk.target)
     }
 
-    /// Finds what differs from the sender's own indexes, in slices, so that others can use the VM meanwhile. Writes
-    /// after this instant are requested afterwards. With `check`, all disks are read, and the differences are compared
-    /// with the reported writes.
+    /// Compares the disks whose changes are unknown with their indexes. It reads in slices, so that others can have the
+    /// VM meanwhile, and at full speed, because no point is made until it ends.
     async fn search(
         &self,
         (standstill, instant): (Standstill, Instant),
         newest: Tip,
         roots: &[(DiskTarget, Root)],
-        check: bool,
     ) -> Result<Written, Trouble> {
-        tracing::info!(vm = %self.primary.vm.name, check, "the disks are read and compared with their indexes");
+        tracing::info!(vm = %self.primary.vm.name, "the disks are read and compared with their indexes");
+        self.activity(Activity::Comparing);
         let (mut written, mut to_read) = (Written::default(), Vec::new());
         for disk in &self.primary.vm.disks {
             let (instant, spec) = (instant.clone(), disk.clone());
             let changed = move || {
                 super::slices::changed(&open_at(&instant.frozen.images, &instant.views, &spec)?, &instant.views, &spec)
             };
-            let reported = blocking(changed).await?;
-            if check || reported.is_none() {
-                to_read.push((disk, reported.clone()));
+            match blocking(changed).await? {
+                Some(reported) => written.beside.push((disk.target.clone(), reported)),
+                None => to_read.push(disk),
             }
-            written.beside.extend(reported.map(|ranges| (disk.target.clone(), ranges)));
         }
         written.since = Some(end_marked(&self.node, standstill, Some(newest)).await?);
         let gone = || Refusal::new(Class::Failed, "vm_gone", "the VM service does not list the VM now");
         let report = self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)?;
-        for (disk, reported) in to_read {
-            let origin = Origin::of(&self.node, &report, disk).await?;
+        let progress = Arc::new(Progress::of(self, to_read.iter().map(|disk| disk.bytes).sum()));
+        for disk in to_read {
+            let origin = Origin::of(&self.node, &report, disk).await?.at_full_speed();
             let root = roots.iter().find(|(target, _)| *target == disk.target).map(|(_, root)| *root);
             let root = root.ok_or_else(|| lost_index(&disk.target))?;
             let (sender_folder, clock, spec) =
                 (self.sender_folder.clone(), Arc::clone(&self.node.outside.clock), disk.clone());
-            let found = blocking(move || differences(&sender_folder, clock.as_ref(), &spec, root, &origin));
-            let found = found.await?;
-            written.unreported.extend(reported.map(|known| (disk.target.clone(), without(&found, &known))));
-            written.beside.push((disk.target.clone(), found));
+            let found = Differences { ranges: Ranges::new(disk.bytes), progress: Arc::clone(&progress), read: 0 };
+            let found = blocking(move || differences(&sender_folder, clock.as_ref(), &spec, root, &origin, found));
+            written.beside.push((disk.target.clone(), found.await?));
         }
         Ok(written)
     }
@@ -268,19 +277,35 @@ fn differences(
     disk: &DiskSpec,
     root: Root,
     origin: &Origin,
+    mut found: Differences,
 ) -> Result<Vec<Range<u64>>, Refusal> {
     let _turn = sender_folder.enter();
     let indexes = sender_folder.indexes()?;
     let index = indexes.find(&disk.target, &root)?.ok_or_else(|| lost_index(&disk.target))?;
-    let (writer, mut ranges) = (indexes.begin(&disk.target, disk.bytes)?, Ranges::new(disk.bytes));
-    let mut sink = |extent: Extent| {
-        ranges.push(extent_range(&extent));
-        Ok(())
-    };
+    let writer = indexes.begin(&disk.target, disk.bytes)?;
     let content = origin.open()?;
-    scan(&content, 0, Baseline::Index(&index), writer, clock, &mut sink)?;
+    scan(&content, 0, Baseline::Index(&index), writer, clock, &mut found)?;
     content.close();
-    Ok(ranges.finish())
+    Ok(found.ranges.finish())
+}
+
+/// Collects what a search finds, and shows how far it is.
+struct Differences {
+    ranges: Ranges,
+    progress: Arc<Progress>,
+    read: u64,
+}
+
+impl ExtentSink for Differences {
+    fn extent(&mut self, extent: Extent) -> Result<(), Refusal> {
+        self.ranges.push(extent_range(&extent));
+        Ok(())
+    }
+
+    fn progress(&mut self, offset: u64) -> Result<(), Refusal> {
+        self.progress.sent(offset.saturating_sub(std::mem::replace(&mut self.read, offset)));
+        Ok(())
+    }
 }
 
 #[cfg(test)]
