@@ -24,3 +24,4 @@ mod silent;
 mod stage;
 mod test;
 mod unplanned;
+mod unverified;

@@ -24,6 +24,8 @@ pub struct Observed {
     pub old_disks: Option<UnixMillis>,
     /// After a failover: what the other site says to a reversal.
     pub way_back: WayBack,
+    /// After a failover: how much of its point is read back, as long as that goes on.
+    pub verified_percent: Option<u8>,
 }
 
 /// What the site that a VM has left says to a reversal.
@@ -243,7 +245,10 @@ impl Advice<'_> {
     fn way_back(&self, state: PromotionState) -> NextStep {
         let (peer, is_reversing) = (self.peer, state == PromotionState::Reversing);
         match &self.seen.way_back {
-            WayBack::Open if is_reversing => waiting(format!("{peer} has yet to make its replica")),
+            WayBack::Open if is_reversing => waiting(match self.seen.verified_percent {
+                Some(percent) => format!("the point that it runs from is read back first: {percent} %"),
+                None => format!("{peer} has yet to make its replica"),
+            }),
             WayBack::Open => self.give(Side::Here, Action::Reverse, "protect it again"),
             WayBack::OldCopyRuns => {
                 let what = format!("its old copy at {peer} may still run; keep the VM");

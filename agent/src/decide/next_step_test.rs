@@ -466,7 +466,7 @@ fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
         let mut late = Reasons::of(VM);
         late.warning("point_late", "it is old", "landfall vm show web");
         let seen = Observed { old_disks: Some(UnixMillis(1)), ..Observed::default() };
-        let reports = Reports { seen, silent_since, lost: Some((9_000, None)), run: None };
+        let reports = Reports { seen, silent_since, lost: Some((9_000, None)), ..Reports::default() };
         let shown = view(home, &home.vm(VM), &reports, late.verdict(ReplicationState::Replicating));
         assert_eq!((shown.phase, shown.verdict.state), (Shown::Returning, ReplicationState::Resynchronizing));
         assert!(!format!("{shown:?}").to_lowercase().contains("unplanned"), "{shown:?}");
@@ -486,6 +486,8 @@ fn a_failed_over_vm_that_does_not_run_or_whose_node_is_silent_is_critical() {
     let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
     let failed = shown(run(Step::Starting, Some(fault)), well()).details.remove(0);
     assert!(failed.message.contains("qemu is missing") && failed.remedy.as_deref() == Some("install it"));
+    let damaged = view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, well()).verdict;
+    assert_eq!((damaged.health, damaged.details[0].code.as_str()), (Health::Critical, "point_damaged"));
     for code in ["holder_silent", "replica_fault"] {
         let mut reasons = Reasons::of(VM);
         reasons.critical(code, "why", "landfall node list");

@@ -33,6 +33,8 @@ pub struct Reports {
     pub silent_since: Option<UnixMillis>,
     /// At the replica: the age in seconds of the newest point that can run, and the loss if the VM's site is dead.
     pub lost: Option<(u64, Option<LossIfDied>)>,
+    /// Whether the VM is failed over to a point that is damaged.
+    pub runs_damaged: bool,
 }
 
 /// What everybody is shown of a VM.
@@ -152,7 +154,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
             reasons.warning("failed_over", message, status);
             ReplicationState::PreparedForFailover
         }
-        Phase::FailedOver { state, .. } => return failed_over(vm, state, reports.run.as_ref(), replication),
+        Phase::FailedOver { state, .. } => return failed_over(vm, state, reports, replication),
         Phase::Receiving => return receiving(state, vm, reports, replication),
         Phase::Returning => return Verdict { state: unprotected(replication.state), ..replication },
         Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
@@ -161,7 +163,7 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
 }
 
 /// Of its replication only the faults of its node remain: the VM may run nowhere.
-fn failed_over(vm: &VmRecord<'_>, state: PromotionState, run: Option<&RunFigures>, replication: Verdict) -> Verdict {
+fn failed_over(vm: &VmRecord<'_>, state: PromotionState, reports: &Reports, replication: Verdict) -> Verdict {
     let status = format!("landfall failover status {}", vm.id);
     let mut reasons = Reasons::of(vm.id);
     for detail in replication.details {
@@ -171,11 +173,18 @@ fn failed_over(vm: &VmRecord<'_>, state: PromotionState, run: Option<&RunFigures
             _ => {}
         }
     }
+    if reports.runs_damaged && !state.is_over() {
+        let message = "the point that it runs from is damaged, and the guest may have read that";
+        reasons.critical("point_damaged", message, format!("landfall point list {}", vm.id));
+        let remedy = "check the guest's file systems; `landfall event tail` names the damaged bytes, and `landfall \
+                      point export` writes the disks of an older point";
+        reasons.mended_by(Some(remedy.to_owned()));
+    }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
         step => step == Some(Step::Stopped) || run.fault.is_some(),
     };
-    if let Some(run) = run.filter(|_| !state.is_over()).filter(is_down) {
+    if let Some(run) = reports.run.as_ref().filter(|_| !state.is_over()).filter(is_down) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let message = format!("it is failed over to this cluster and does not run{why}");
         reasons.critical("failed_over_stopped", message, status.clone());

@@ -1,7 +1,7 @@
 //! The images of a run, made of a point that is whole: damage that copying finds is repaired out of another copy first.
 //!
 //! A run pins its point, and files in use are not repaired. So a run releases a damaged point, and restarts after the
-//! repair. An overlay copies nothing: its point was read back before the failover.
+//! repair. An overlay copies nothing: its point is read back before the start, or behind it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -53,6 +53,10 @@ impl Failover {
             if !self.settled.lock().iter().any(|(id, _)| *id == promotion.id) {
                 continue;
             }
+            // Otherwise damage that nobody has found yet would be sent home as the truth.
+            if self.replicas.is_verifying(vm.id, promotion.point.sequence) {
+                continue;
+            }
             let (vm, promotion) = (vm.id, promotion.clone());
             self.work(vm, |this| async move { this.go_the_other_way(vm, promotion).await });
         }

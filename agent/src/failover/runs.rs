@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
-use landfall_proto::model::{FailoverStep, PointName, PromotionId, PromotionState, Replica, TestRun, VmSpec};
+use landfall_proto::model::{
+    FailoverKind, FailoverStep, PointName, PromotionId, PromotionState, Replica, TestRun, VmSpec,
+};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
@@ -36,7 +38,10 @@ pub(super) struct Wanted {
     pub(super) id: PromotionId,
     pub(super) point: PointName,
     pub(super) test: bool,
+    /// Whether its other points can go: the failover is complete, and its own point is not being read back.
     completed: bool,
+    /// Whether its point is read back behind the running VM.
+    verifies: bool,
 }
 
 impl Wanted {
@@ -76,12 +81,20 @@ impl Failover {
         for vm in state.failovers() {
             let Some(replica) = vm.replica.cloned() else { continue };
             if let Some(&TestRun { id, point, .. }) = vm.test.filter(|test| test.node == self.node.me) {
-                wanted.push(Wanted { replica: replica.clone(), id, point, test: true, completed: false });
+                wanted.push(Wanted {
+                    replica: replica.clone(),
+                    id,
+                    point,
+                    test: true,
+                    completed: false,
+                    verifies: false,
+                });
             }
             let Some(promotion) = vm.promotion.filter(|promotion| promotion.holder == self.node.me) else { continue };
-            let completed = promotion.state == PromotionState::Completed;
-            let (id, point) = (promotion.id, promotion.point);
-            let run = Wanted { replica, id, point, test: false, completed };
+            let (id, point, verifies) = (promotion.id, promotion.point, promotion.kind == FailoverKind::Unplanned);
+            let completed =
+                promotion.state == PromotionState::Completed && !self.replicas.is_verifying(vm.id, point.sequence);
+            let run = Wanted { replica, id, point, test: false, completed, verifies };
             if promotion.state.is_over() {
                 let keep = promotion.state == PromotionState::Abandoning;
                 self.work(vm.id, |this| async move { this.take_back(&run, keep).await });
@@ -121,8 +134,12 @@ impl Failover {
         let (id, point, test) = (run.id, run.point, run.test);
         let folder = self.prepare_images(&run, &store).await?;
         let all_raw = run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
-        let mut guard = Arc::clone(&store).lock_owned().await;
-        let (completed, now) = (run.completed, self.node.outside.clock.wall());
+        let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
+        if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
+            tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
+        }
+        let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
+        let (mut guard, now) = (Arc::clone(&store).lock_owned().await, self.node.outside.clock.wall());
         blocking(move || {
             if all_raw {
                 // Every byte was compared with its hash while it was copied.
@@ -132,7 +149,9 @@ impl Failover {
                 }
                 guard.release_run(id)?;
             }
-            if completed { guard.retain_only(point.sequence) } else { Ok(()) }
+            // An older point may be the only whole one.
+            let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
+            if completed && is_whole { guard.retain_only(point.sequence) } else { Ok(()) }
         })
         .await?;
         if completed || all_raw {
@@ -146,7 +165,7 @@ impl Failover {
         }
         self.step(vm, Step::Starting, Some(run.vm()));
         self.start(&run, &folder).await?;
-        self.settled.lock().insert((id, run.completed));
+        self.settled.lock().insert((id, completed));
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::id::{NodeName, Root, UnixMillis};
-use crate::level::{self, Level};
+use crate::level::{self, Level, Since};
 
 /// A recovery point as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,4 +91,6 @@ pub struct ProofFigures {
     pub damage: Option<String>,
     /// What was found damaged and repaired, out of which copies.
     pub repaired: Option<String>,
+    /// Whether another program has changed its files, so that nothing should run from it before it is read.
+    pub touched: Since<4, bool>,
 }

@@ -857,6 +857,7 @@ fn proof() -> ProofFigures {
         verified_at: Some(UnixMillis(21)),
         damage: Some("disk vda, bytes 0 to 65536".into()),
         repaired: Some("disk vda, bytes 65536 to 131072, out of the copy on r2".into()),
+        touched: Default::default(),
     }
 }
 

@@ -103,6 +103,9 @@ pub struct FailoverStatus {
     pub point: Option<u64>,
     /// When that point was last read back and found whole; null where it is unverified.
     pub point_verified_at: Option<Utc>,
+    /// How much of that point is read back, while that goes on behind the running VM.
+    #[serde(default)]
+    pub verified_percent: Option<u8>,
     /// When it began.
     pub started_at: Option<Utc>,
     /// The age of the point when it began.

@@ -410,7 +410,7 @@ fn failovers() {
                 "promotion": "0e".repeat(16), "at": "r-broker-cap.contoso.com", "point": 40,
                 "since": "2025-11-22T18:42:41.250Z", "keep": null,
             },
-            "branches": ["0d".repeat(16)], "test": false, "fault": null, "phase": "failed_over",
+            "verified_percent": null, "branches": ["0d".repeat(16)], "test": false, "fault": null, "phase": "failed_over",
             "next": {
                 "need": "due", "site": "here", "action": "complete", "alternatives": ["cancel"],
                 "sentence": samples::failover_status().next.unwrap().sentence,

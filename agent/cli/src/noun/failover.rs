@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use landfall_proto::Refusal;
 use landfall_proto::model::Side;
+use landfall_proto::{Code, Refusal};
 
 use super::{failover_text, vm_brief};
 use crate::amount::{HOUR, MINUTE, Waiting};
@@ -15,6 +15,7 @@ use landfall_api::client::{Patience, route};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::next::{Need, NextStep};
+use landfall_api::shapes::point::{PointProof, PointVerify};
 use landfall_api::shapes::vm::{ReplicationState, VmDetail, VmSelector, VmStatus};
 
 #[derive(Debug, Subcommand)]
@@ -66,10 +67,13 @@ pub(crate) enum Verb {
         /// off.
         #[arg(long)]
         force: bool,
-        /// Starts immediately, even from a point that was never verified. Otherwise such a point is verified first.
-        /// Default: off.
+        /// Starts immediately. Otherwise an unverified point is read back for up to 3 s first. Either way the rest is
+        /// read while the VM runs. Default: off.
         #[arg(long)]
         skip_verify: bool,
+        /// Reads the whole point back before the VM starts, which can take hours. Default: off.
+        #[arg(long, conflicts_with = "skip_verify")]
+        verify_first: bool,
         /// Only shows what would be done, and what prevents it. Default: off.
         #[arg(long)]
         dry_run: bool,
@@ -209,11 +213,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Planned) };
             (vm, request, "moving the VM")
         }
-        Verb::Unplanned { vm, point, sure, force, skip_verify, dry_run, waiting } => {
+        Verb::Unplanned { vm, point, sure, force, skip_verify, verify_first, dry_run, waiting } => {
             let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
             let request =
                 FailoverRequest { point, name, yes, force, skip_verify, dry_run, wait_seconds, ..plain(action) };
+            let request = if verify_first && !dry_run { verified(&vm, request, session).await? } else { request };
             (vm, request, "waiting for the VM to start")
         }
         Verb::Complete { vm, dry_run } => {
@@ -248,6 +253,24 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         }
     };
     carry_out(&vm, request, doing, session).await
+}
+
+/// Has the request confirmed and its point read back. Returns it for that point, which may not be the newest any more.
+async fn verified(
+    vm: &VmSelector,
+    request: FailoverRequest,
+    session: &mut Session<'_>,
+) -> Result<FailoverRequest, Ended> {
+    let request = confirmed(request, &route(&["vms", &vm.to_string(), "failover"]), session).await?;
+    let wait_seconds = Some(request.wait_seconds.map_or_else(|| WaitSeconds::try_from(WaitSeconds::MAX), Ok)?);
+    let (verify, path) =
+        (PointVerify { point: request.point, wait_seconds }, route(&["vms", &vm.to_string(), "points", "verify"]));
+    match session.ask(Method::POST, &path, Some(&verify), wait_seconds, "verifying").await {
+        Ok(answer) => Ok(FailoverRequest { point: Some(answer.shape::<PointProof>()?.point), ..request }),
+        // The failover now knows of the damage, and looks for a whole copy.
+        Err(Ended::Failed(errors)) if errors.iter().all(|one| Code::of(one) == Some(Code::Damaged)) => Ok(request),
+        Err(ended) => Err(ended),
+    }
 }
 
 async fn carry_out(

@@ -85,7 +85,10 @@ fn brief(status: &FailoverStatus, style: &Style) -> String {
     let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, begun {at}", word(&kind)));
     let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
         Some(_) => format!("{point}, verified"),
-        None => format!("{point}, not verified on disk"),
+        None => match status.verified_percent {
+            Some(percent) => format!("{point}, checked at receipt; {percent} % is read back so far"),
+            None => format!("{point}, not verified on disk"),
+        },
     });
     let discard = |branch| format!("`landfall failover discard {} --branch {branch}` removes it", status.uuid);
     let facts = Facts::default()
@@ -122,6 +125,7 @@ impl ToText for FailoverStatus {
             .fact("right to run here", if self.right_to_run { "yes" } else { "no" })
             .fact("point", or_dash(self.point))
             .fact("point verified", or_dash(verified))
+            .each("read back", self.verified_percent.map(|percent| format!("{percent} %")))
             .fact("started", or_dash(self.started_at))
             .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
             .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))

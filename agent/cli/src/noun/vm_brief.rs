@@ -53,7 +53,12 @@ pub(super) fn has_health(vm: &VmStatus) -> bool {
 /// The progress of the copy that is being sent.
 pub(super) fn copy(vm: &VmStatus) -> Option<String> {
     let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
-    vm.copy.map(|copy| progress(if is_first { "first copy" } else { "differences" }, copy))
+    let what = match (is_first, vm.state) {
+        (true, _) => "first copy",
+        (false, ReplicationState::Resynchronizing) => "comparing",
+        (false, _) => "differences",
+    };
+    vm.copy.map(|copy| progress(what, copy))
 }
 
 /// The progress line of a VM that is being copied.

@@ -7,6 +7,7 @@
 use landfall_proto::Refusal;
 
 use super::chain;
+use super::proofs::Proof;
 use super::store::ReplicaStore;
 
 impl ReplicaStore {
@@ -70,6 +71,19 @@ impl ReplicaStore {
             }
         }
         self.proofs.save_lightly(&layout)
+    }
+
+    /// Whether another program has changed any file of a point, or the point `sequence` is in doubt. Reads no content.
+    pub fn is_touched(&mut self, sequence: u64) -> bool {
+        self.accept_labels();
+        let changed = self.proofs.clone().stamp(self.layout(), &self.manifest);
+        self.suspects().contains(&sequence) || !changed.is_ok_and(|changed| changed.is_empty())
+    }
+
+    /// Whether a listed point has yet to be read back.
+    pub fn is_unread(&self, sequence: u64) -> bool {
+        let is_read = |proof: &Proof| proof.verified_at.is_some() || !proof.damage.is_empty();
+        self.manifest.point(sequence).is_some_and(|point| !self.proofs.of(point).is_some_and(is_read))
     }
 
     /// Why the newest content is in doubt, where somebody else changed it.

@@ -45,7 +45,7 @@ impl Replicas {
     pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
         let found = self.proving.0.lock().get(&vm).cloned();
         let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
-        match named.filter(|found| !begin || !found.is_over()) {
+        match named.filter(|found| !begin || !(found.is_over() || found.is_slow)) {
             Some(found) => found.figures(),
             None if !begin => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
             None => {
@@ -57,6 +57,12 @@ impl Replicas {
         }
     }
 
+    /// Whether the point `sequence` is being read back at full speed.
+    pub(crate) fn is_verifying(&self, vm: VmId, sequence: u64) -> bool {
+        let reading = self.proving.0.lock().get(&vm).cloned();
+        reading.is_some_and(|reading| reading.point.sequence == sequence && !reading.is_slow && !reading.is_over())
+    }
+
     pub(super) async fn begin_reading(
         &self,
         replica: &Replica,
@@ -64,15 +70,16 @@ impl Replicas {
         pace: Pace,
     ) -> Result<Arc<Reading>, Refusal> {
         let store = self.store(replica).await?;
-        let (pinned, known) = {
-            let store = store.lock().await;
+        let mut store = store.lock_owned().await;
+        let (pinned, known, touched) = blocking(move || {
             let pinned = store.pin(point)?;
-            let known = store.damage_of(pinned.entry());
-            (pinned, known)
-        };
+            let (known, touched) = (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
+            Ok((pinned, known, touched))
+        })
+        .await?;
         let bytes = pinned.entry().disks.iter().map(|disk| disk.bytes).sum();
-        let (read, ended) = (AtomicU64::new(0), Mutex::new(None));
-        let reading = Arc::new(Reading { point: pinned.entry().clone(), known, bytes, read, ended });
+        let (read, ended, is_slow) = (AtomicU64::new(0), Mutex::new(None), matches!(pace, Pace::Slow(_)));
+        let reading = Arc::new(Reading { point: pinned.entry().clone(), known, touched, is_slow, bytes, read, ended });
         let (this, shown, replica) = (self.clone(), Arc::clone(&reading), replica.clone());
         self.proving.0.lock().insert(replica.vm.id, Arc::clone(&reading));
         let in_use = self.read(replica.vm.id);
@@ -104,7 +111,8 @@ impl Replicas {
             return Wanted::Never;
         }
         let slow = matches!(pace, Pace::Slow(_));
-        if slow && (is_busy(&state, vm) || self.reader_count(vm) > 1) { Wanted::Later } else { Wanted::Now }
+        let yields = slow && (is_busy(&state, vm) || self.reader_count(vm) > 1);
+        if yields || self.node().config.testing.hold_read_back { Wanted::Later } else { Wanted::Now }
     }
 
     async fn take_proof(&self, replica: &Replica, reading: &Reading, damage: Vec<Damage>) -> Result<Proven, Refusal> {
@@ -119,12 +127,18 @@ impl Replicas {
         })
         .await?;
         self.record(vm, replica.epoch, &guard);
+        let runs = self.node().state().vm(vm).promotion.is_some_and(|run| run.point.root == reading.point.root);
         if found.is_empty() {
+            if runs {
+                let message = format!("the point that {} runs from is read back and whole", replica.vm.name);
+                self.node().events.record(Happening::info("point_verified", message).vm(vm).node(&self.node().name));
+            }
             return Ok(Proven { at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
         let message = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
-        let event = format!("the replica of {} is damaged here: {message}", replica.vm.name);
+        let read = if runs { "; the VM runs from it, and may have read that" } else { "" };
+        let event = format!("the replica of {} is damaged here: {message}{read}", replica.vm.name);
         let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
         self.node().events.record(event.with("points", &points.join(",")));
         Ok(Proven { at, damage: Some(message), repaired })

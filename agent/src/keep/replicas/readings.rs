@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Since;
 use landfall_proto::message::control::ProofFigures;
 use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::proofs::Damage;
@@ -21,6 +22,10 @@ pub(crate) struct Reading {
     pub(crate) point: PointEntry,
     /// What was known to be damaged of it when this began.
     pub(crate) known: Vec<Damage>,
+    /// Whether another program had changed its files by then.
+    pub(crate) touched: bool,
+    /// Whether it makes room for everything else.
+    pub(crate) is_slow: bool,
     pub(crate) bytes: u64,
     pub(crate) read: AtomicU64,
     pub(crate) ended: Mutex<Option<Result<Proven, Refusal>>>,
@@ -47,6 +52,7 @@ impl Reading {
             verified_at: ended.as_ref().filter(|proven| proven.damage.is_none()).map(|proven| proven.at),
             damage: ended.as_ref().and_then(|proven| proven.damage.clone()),
             repaired: ended.and_then(|proven| proven.repaired),
+            touched: Since(self.touched),
         })
     }
 

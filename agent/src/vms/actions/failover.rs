@@ -13,6 +13,7 @@ use landfall_store::state::FILLED_BY;
 
 use super::network;
 use super::planned;
+use super::proofs::START_FIRST_SECONDS;
 use crate::decide::failover::loss;
 use crate::decide::verb::{self, Choice, no_replica};
 use crate::failover::rehearsal;
@@ -236,7 +237,7 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
                     if point.state == PointState::Damaged {
                         sound::plan(control, state, replica, &holder, point, request, prepared).await;
                     } else {
-                        judge(replica, point, request, prepared);
+                        judge(state, replica, point, request, prepared);
                     }
                 }
                 None => prepared.blockers.push(no_point(&holder.points, request.point)),
@@ -261,7 +262,7 @@ fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepa
 }
 
 /// Decides what must happen before the chosen point runs. The point has no known damage.
-fn judge(replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
+fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
     prepared.plan.verified_at = point.verified_at.map(Into::into);
     let images = &replica.vm.launch.images;
     let copied =
@@ -273,7 +274,11 @@ fn judge(replica: &Replica, point: &Point, request: &FailoverRequest, prepared: 
         let message = "the point is unverified: it has not been read back since it was made";
         prepared.plan.warnings.push(message.to_owned());
     } else {
-        prepared.plan.steps.insert(0, "read the point back and compare it with its hashes".to_owned());
+        let step = match sound::starts_first(state, request.action) {
+            true => format!("read the point back for up to {START_FIRST_SECONDS} s, and the rest while the VM runs"),
+            false => "read the point back and compare it with its hashes".to_owned(),
+        };
+        prepared.plan.steps.insert(0, step);
         prepared.to_prove = Some(replica.holder);
     }
 }

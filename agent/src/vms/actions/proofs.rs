@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Point, PointState, ProofFigures};
 use landfall_proto::{Class, Refusal};
-use tokio::time::{Instant, sleep};
+use landfall_store::state::VmRecord;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::points::{holder_of, point_of};
 use crate::node::question;
@@ -21,6 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the holder may take to say it.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
+/// The same if `vm list` waits for it.
+const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
 pub async fn verify(control: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
@@ -130,14 +133,33 @@ async fn ask(control: &Parts, vm: VmId, member: MemberId, point: u64, begin: boo
 /// How long a failover waits for its point to be read by default.
 const FAILOVER_SECONDS: u64 = 45;
 
+/// How long an unplanned failover reads before it starts the VM: a small one is verified by then.
+pub(crate) const START_FIRST_SECONDS: u64 = 3;
+
+/// How much of the point that a failed-over VM runs from is read back, as long as that goes on.
+pub(crate) async fn percent_behind(control: &Parts, vm: &VmRecord<'_>) -> Option<u8> {
+    let promotion = vm.promotion?;
+    let asked = ask(control, vm.id, promotion.holder, promotion.point.sequence, false);
+    let figures = timeout(PERCENT_DEADLINE, asked).await.ok()?.ok().filter(|figures| !is_read(figures))?;
+    u8::try_from(figures.read_bytes.saturating_mul(100) / figures.bytes.max(1)).ok().map(|percent| percent.min(99))
+}
+
 /// Reads the chosen point back before anything is begun from it. A damaged one is refused.
+/// With `may_start_first` the reading goes on behind the VM after some seconds, unless the files were touched.
 pub(crate) async fn before_failover(
     control: &Parts,
     vm: VmId,
     member: MemberId,
     point: &Point,
     wait: Option<WaitSeconds>,
+    may_start_first: bool,
 ) -> Result<(), Refusal> {
+    if may_start_first {
+        let figures = prove(control, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
+        if is_read(&figures) || !figures.touched.0 {
+            return figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)));
+        }
+    }
     let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_SECONDS), Ok)?;
     let figures = prove(control, vm, member, point.sequence, Some(wait)).await?;
     refuse_unread(&figures, Some(wait)).map_err(|refusal| {

@@ -13,6 +13,7 @@ use crate::decide::view;
 use crate::failover::test_vm;
 use crate::node::vm_list;
 use crate::vms::actions::cancelling::back_or_gone;
+use crate::vms::actions::proofs::percent_behind;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWord};
@@ -31,9 +32,15 @@ pub async fn status(control: &Parts, vm: &VmSelector) -> Result<FailoverStatus, 
 
 /// As [`status_of`], with the VM's phase and next step.
 pub(crate) async fn with_next_step(control: &Parts, vm: VmId) -> FailoverStatus {
-    let (status, shown) = tokio::join!(status_of(control, vm), super::of_replicated(control, vm, false));
+    let state = control.node.state();
+    let record = state.vm(vm);
+    let (status, shown, verified_percent) = tokio::join!(
+        status_of(control, vm),
+        super::of_replicated(control, vm, false),
+        percent_behind(control, &record)
+    );
     let (phase, next) = shown.map_or((Some(Phase::Unprotected), None), |shown| (shown.phase, shown.next));
-    FailoverStatus { phase, next, ..status }
+    FailoverStatus { phase, next, verified_percent, ..status }
 }
 
 pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
@@ -48,6 +55,7 @@ pub(crate) async fn status_of(control: &Parts, vm: VmId) -> FailoverStatus {
         promotion: None,
         point: None,
         point_verified_at: None,
+        verified_percent: None,
         started_at: None,
         loss_seconds: None,
         loss_if_died: None,

@@ -182,6 +182,8 @@ async fn replica_status(
     let lost = recoverable_rpo(points, now);
     let if_died = recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
+    let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
+    reports.runs_damaged = vm.promotion.is_some_and(|run| points.iter().any(|one| is_damaged(one, run.point.root)));
     let newest = newest(points);
     // A reversal made this replica, and made this point from disks that were already off.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use crate::decide::next_step::{Observed, WayBack};
 use crate::decide::view::Reports;
 use crate::failover::ask_to_keep;
+use crate::vms::actions::proofs::percent_behind;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release::run_figures;
 
@@ -34,9 +35,9 @@ pub(super) async fn of(control: &Parts, state: &State, vm: &VmRecord<'_>) -> Rep
             Err(refusal) => Some(WayBack::Blocked(refusal)),
         }
     };
-    let (run, way_back) = tokio::join!(run, way_back);
-    let seen = Observed { way_back: way_back.unwrap_or_default(), ..Observed::default() };
-    Reports { seen, run, silent_since, lost: None }
+    let (run, way_back, verified_percent) = tokio::join!(run, way_back, percent_behind(control, vm));
+    let seen = Observed { way_back: way_back.unwrap_or_default(), verified_percent, ..Observed::default() };
+    Reports { seen, run, silent_since, ..Reports::default() }
 }
 
 /// The next step of a VM that an operator considers down, as a remedy.

@@ -30,6 +30,8 @@ pub struct Testing {
     pub lease: Option<Duration>,
     /// This node's gossip.
     pub gossip: Pace,
+    /// A point that is read back never gets beyond its first mebibyte, like one of terabytes.
+    pub hold_read_back: bool,
 }
 
 impl Testing {
@@ -41,6 +43,7 @@ impl Testing {
             interval: section.integer("interval_ms", INTERVAL_MS).map(Duration::from_millis),
             point_interval: section.integer("point_interval_ms", POINT_INTERVAL_MS).map(Duration::from_millis),
             drop_moved_notices: section.boolean("drop_moved_notices").unwrap_or(false),
+            hold_read_back: section.boolean("hold_read_back").unwrap_or(false),
             lease: section.integer("lease_ms", LEASE_MS).map(Duration::from_millis),
             gossip: Pace {
                 round: section.integer("gossip_ms", GOSSIP_MS).map_or(usual.round, Duration::from_millis),
@@ -71,6 +74,9 @@ impl Testing {
         }
         if self.drop_moved_notices {
             parts.push("notices of moved replicas are dropped".to_owned());
+        }
+        if self.hold_read_back {
+            parts.push("points are not read back to their end".to_owned());
         }
         if let Some(lease) = self.lease {
             parts.push(format!("a cluster founded here has a lease of {} ms", lease.as_millis()));

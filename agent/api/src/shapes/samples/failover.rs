@@ -12,6 +12,7 @@ pub fn failover_status() -> FailoverStatus {
         promotion: Some("0f".repeat(16)),
         point: Some(41),
         point_verified_at: Some(at()),
+        verified_percent: None,
         started_at: Some(at()),
         loss_seconds: Some(12),
         loss_if_died: None,

@@ -2,6 +2,7 @@
 //! node with a whole copy becomes the holder: no VM starts from damage while good data exists.
 
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
@@ -73,7 +74,10 @@ pub(super) async fn prove(
     point: &Point,
     request: &FailoverRequest,
 ) -> Result<(), Refusal> {
-    let read = |member| proofs::before_failover(control, vm, member, point, request.wait_seconds);
+    let starts_first = point.state != PointState::Damaged && starts_first(&control.node.state(), request.action);
+    let read = |member| {
+        proofs::before_failover(control, vm, member, point, request.wait_seconds, starts_first && member == holder)
+    };
     let refusal = match request.skip_verify {
         // This case arises only for a point with known damage, so no reading is awaited.
         true => proofs::damaged(point, "it was read back before"),
@@ -109,4 +113,10 @@ pub(super) async fn prove(
         return Ok(());
     }
     if request.force && !is_copied(replica) { Ok(()) } else { Err(refusal) }
+}
+
+/// Whether the VM starts before its point is read to the end. A holder of an older version would not keep the older
+/// points until then.
+pub(super) fn starts_first(state: &State, action: FailoverAction) -> bool {
+    action == FailoverAction::Unplanned && state.level >= Level(4)
 }
