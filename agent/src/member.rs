@@ -167,7 +167,6 @@ impl Membership {
         let wire = RaftWire::new(calls.clone(), remembered.clone());
         let (health, store) = (kv.health(), Arc::clone(&kv));
         let consensus = consensus_of(&enrolment, kv, wire.clone(), &outside).await?;
-        let gate = Gate::new(new, &consensus);
         let down = watch::Sender::new(DownSince::new());
         let owner = Owner::new(me, config.witness, timing.lease(), consensus.clone(), Arc::clone(&outside.clock));
         let (view, seen) = watch::channel(Arc::default());
@@ -179,6 +178,7 @@ impl Membership {
             name: enrolment.node.clone(),
             config,
             outside,
+            gate: Gate::new(new, &consensus),
             consensus,
             owner,
             proposer,
@@ -193,7 +193,6 @@ impl Membership {
             events,
             known: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
             exclusion: Exclusion::default(),
-            gate,
             quarantines: Default::default(),
             heard: Default::default(),
             runs: Arc::default(),
