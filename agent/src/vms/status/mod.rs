@@ -24,9 +24,7 @@ use crate::failover::test_vm;
 use crate::node::vm_side::TEST_VM;
 use crate::vms::parts::Parts;
 use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::vm::{
-    DiskStatus, Health, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus,
-};
+use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
 use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
@@ -125,7 +123,7 @@ pub(crate) async fn primary_status(
     let names = |member| name(state, member);
     let verdict = health::of_primary(primary, sender.as_ref(), receiver.as_deref(), names, now);
     let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
-    reports.seen.is_copying = sender.as_ref().is_some_and(is_copying) && verdict.health < Health::Critical;
+    reports.seen.is_copying = sender.as_ref().is_some_and(is_copying);
     reports.seen.may_be_down = is_down;
     let newest = sender.as_ref().and_then(|sender| sender.acknowledged.clone());
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
