@@ -202,6 +202,8 @@ impl Failover {
             let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
             self.node.events.record(event);
+            // A report of before the start would raise the alarm that the VM has stopped.
+            self.node.vms.until_reported(run.vm(), true).await;
         }
         Ok(())
     }

@@ -137,10 +137,15 @@ impl VmSide {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        self.until_reported(vm, on).await;
+        Ok(())
+    }
+
+    /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
+    pub async fn until_reported(&self, vm: VmId, on: bool) {
         let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
         let mut reports = self.watch();
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
-        Ok(())
     }
 
     /// Records a report.
