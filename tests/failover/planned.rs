@@ -145,6 +145,8 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     failover(p1, &["cancel", WORK]).unwrap();
     at_step(p1, "recalling");
     assert_eq!((guests(p1), guests(r1)), (0, 0), "whoever does not know does not run it");
+    // Otherwise the release that is still on its way may arrive after all, as above.
+    p1.restart_agent();
     relay.heal();
     runs(p1);
     assert_eq!((guests(p1), guests(r1)), (1, 0));
