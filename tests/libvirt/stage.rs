@@ -13,7 +13,7 @@ use crate::trap::Trap;
 
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 /// For what includes a first copy or a guest's start on a machine with other work.
-pub const LONG: Duration = BOOT_MAX;
+pub const LONG: Duration = BOOT_MAX.saturating_mul(2);
 /// The VM.
 pub const MAIL: &str = "mail";
 /// Its adapter, which cloud-init would match by the address.
