@@ -42,7 +42,8 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// A planned failover that P has released and R, which has lost `gone`, cannot take: for some seconds after its last
 /// confirmation the holder, `left`, still acknowledges what comes.
 fn released(p1: &Node, left: &Node, gone: &Node) {
-    for _ in 0..TRIES {
+    for tried in 0..TRIES {
+        println!("try {tried} with the holder {}", left.name());
         // The other way round P would first wait for an answer of the node that is gone.
         failover(p1, &["planned", WORK, "--yes"]).unwrap();
         gone.lose();
@@ -58,6 +59,10 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
         failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
         gone.start();
         gone.wait_ready();
+        // R lists points without a majority, too. The next try needs one that counts at P.
+        let counted = || p1.cli(["vm", "show", WORK])["last_point_at"].clone();
+        let before = counted();
+        eventually(LONG, "a point that counts", || if counted() == before { Err(before.to_string()) } else { Ok(()) });
         goes_on(left);
     }
     panic!("never released within {TRIES} tries");
