@@ -1,13 +1,10 @@
-//! Every figure of the product beside the floor of the same run: `cargo bench`, about a quarter of an hour.
+//! Every figure of the product beside the floor of the same run: `cargo bench`.
 //!
 //! The product is the release binary, run as real agents on loopback; the floors are plain programs that do the least
 //! that the same promise costs. An aim that is missed is shown as missed and fails nothing: this is no test.
 //!
-//! `LANDFALL_ROUNDS=N` makes N rounds of the rows that kill nodes (5 by default).
-//! `LANDFALL_IMAGE_MIB=4096` is the full form of the rows of a whole image (1024 by default).
-//! `LANDFALL_VMS=50` is the full form of the rows of many VMs (10 by default); it takes 13 GB of disk.
-//! `LANDFALL_SMALL_VMS=1000` is the full form of the rows of small VMs (100 by default).
 //! `cargo bench -- WORD...` measures only the parts whose names contain one of the words; `--help` names them.
+//! docs/benchmark.md lists the environment variables that change sizes and rounds.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a bench that cannot measure ends with what was missing")]
 

@@ -71,7 +71,7 @@ pub fn claim_after<'a>(nodes: impl Iterator<Item = &'a Node>, after: SystemTime)
 }
 
 /// The time of an RFC 3339 text in UTC with a fraction, such as 2025-11-22T18:42:41.250Z.
-fn unix_time(text: &str) -> Option<SystemTime> {
+pub fn unix_time(text: &str) -> Option<SystemTime> {
     let at: landfall_api::shapes::Utc = serde_json::from_value(text.into()).ok()?;
     Some(UNIX_EPOCH + Duration::from_millis(at.0.0))
 }

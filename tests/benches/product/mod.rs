@@ -4,7 +4,6 @@ mod asker;
 mod binary;
 mod change_set;
 mod copies;
-mod copying;
 mod crowd;
 mod idle;
 mod image;
@@ -21,6 +20,7 @@ mod stage;
 mod takeover;
 
 use std::cell::OnceCell;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use landfall_kit::table::{Table, quantile};
@@ -34,14 +34,13 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
-const PARTS: [Part; 19] = [
+const PARTS: [Part; 21] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
     ("locate", |stage, table| table.extend(locate::rows(stage::of(stage)))),
     ("place", |stage, table| table.extend(place::rows(stage::of(stage)))),
     ("settings", |stage, table| table.extend(settings::rows(stage::of(stage)))),
-    ("copying", |stage, table| table.extend(copying::rows(stage::of(stage)))),
     ("change_set", |stage, table| table.extend(change_set::rows(stage::of(stage)))),
     ("image", |stage, table| table.extend(image::rows(stage::of(stage)))),
     ("copies", |stage, table| table.extend(copies::rows(stage::of(stage)))),
@@ -51,9 +50,12 @@ const PARTS: [Part; 19] = [
     ("lines", |_, table| table.extend(lines::rows())),
     ("crowd", |_, table| table.extend(crowd::rows())),
     ("many", |_, table| table.extend(many::rows())),
-    ("libvirt_cycles", |_, table| table.extend(libvirt::cycles_by_size())),
-    ("libvirt_guest", |_, table| table.extend(libvirt::guest())),
-    ("libvirt_host", |_, table| table.extend(libvirt::full_host())),
+    ("libvirt_cycles", |_, table| table.extend(libvirt::cycles::by_size())),
+    ("libvirt_guest", |_, table| table.extend(libvirt::cycles::guest())),
+    ("libvirt_backup", |_, table| table.extend(libvirt::backup::rows())),
+    ("libvirt_thin", |_, table| table.extend(libvirt::sizes::thin())),
+    ("libvirt_data", |_, table| table.extend(libvirt::sizes::full())),
+    ("libvirt_interval", |_, table| table.extend(libvirt::interval::rows())),
 ];
 
 /// The parts' names.
@@ -76,7 +78,13 @@ pub fn measure(words: &[String], table: &mut Table) {
 
 /// How often a row that kills nodes is measured.
 fn rounds() -> usize {
-    std::env::var("LANDFALL_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS).max(1)
+    setting("LANDFALL_ROUNDS", ROUNDS).max(1)
+}
+
+/// The number in an environment variable, or `default` if it is unset.
+fn setting<T: FromStr>(name: &str, default: T) -> T {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}, not a whole number"));
+    std::env::var(name).map_or(default, parse)
 }
 
 /// Values that were measured, to be sorted.

@@ -1,0 +1,110 @@
+//! Landfall beside virtnbdbackup: both take the same changes from the same VM, and both bring it up at the other site.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use landfall_kit::table::{Aim, Row, Unit};
+
+use super::disks::{self, GIB, MIB, WRITES, flush, scatter};
+use super::processor::Cost;
+use super::sites::Sites;
+use crate::machine::path;
+use crate::product::{Sample, setting};
+use crate::site::outcome;
+
+const VM: &str = "mail";
+const ROUNDS: usize = 3;
+const IN_A_ROW: u64 = 256 * MIB;
+/// The steps of a round, each with the aim for its time.
+const STEPS: [(&str, f64); 4] = [
+    ("first copy of 1 GiB", 0.9),
+    ("1,000 scattered 4 KiB", 0.25),
+    ("256 MiB in a row", 0.9),
+    ("site dead until the VM is started", 0.35),
+];
+
+/// A step of one program: its cost, and the bytes that it has sent or stored.
+type Measured = (Cost, u64);
+
+/// The median of each figure, with virtnbdbackup's as the floor.
+pub fn rows() -> Vec<Row> {
+    if outcome(Command::new("virtnbdbackup").arg("--version")).is_err() {
+        landfall_kit::say_skipped("the rows beside virtnbdbackup", "they need virtnbdbackup");
+        return Vec::new();
+    }
+    let rounds: Option<Vec<_>> = (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round()).collect();
+    let Some(rounds) = rounds else { return Vec::new() };
+    let mut rows = Vec::new();
+    for (step, (name, aim)) in STEPS.into_iter().enumerate() {
+        let row = |what: &str, unit, value: fn(Measured) -> f64| {
+            let [own, other] = [0, 1].map(|who| Sample(rounds.iter().map(|all| value(all[step][who])).collect()).p50());
+            (other > 0.0).then(|| Row::figure(&format!("{name}: {what} (floor: virtnbdbackup)"), unit, own).over(other))
+        };
+        let time = row("time", Unit::Micros, |(cost, _)| cost.time.as_secs_f64() * 1e6);
+        rows.extend(time.map(|time| time.aim(Aim::TimesFloor(aim))));
+        rows.extend(row("processor", Unit::Micros, |(cost, _)| cost.processor.as_secs_f64() * 1e6));
+        rows.extend(row("bytes", Unit::Megabytes, |(_, bytes)| bytes as f64 / 1e6));
+    }
+    rows
+}
+
+/// All steps on new sites; in each, Landfall's figures come first.
+fn round() -> Option<[[Measured; 2]; 4]> {
+    let sites = Sites::start(None, None)?;
+    let machine = sites.paused_with(VM, |machine| disks::make_full(machine, GIB));
+    let other = Backups { sites: &sites, folder: sites.site.shared("backups"), work: sites.site.shared("work") };
+
+    let full = other.take("full");
+    let (cost, cycle) = sites.first_copy(VM);
+    let change = |bytes: u64, write: &dyn Fn()| {
+        let mut increment = None;
+        let (cost, cycle) = sites.change(&machine, || {
+            write();
+            flush(&machine);
+            increment = Some(other.take("inc"));
+        });
+        assert_eq!(cycle.sent_bytes, bytes, "a change set is what was changed");
+        [(cost, cycle.wire_bytes), increment.expect("a backup")]
+    };
+    Some([
+        [(cost, cycle.wire_bytes), full],
+        change(WRITES * 4096, &|| drop(scatter(&machine, GIB, 0))),
+        change(IN_A_ROW, &|| disks::write(&machine, &[IN_A_ROW], IN_A_ROW)),
+        [(sites.fail_over(VM), 0), (other.restore(), 0)],
+    ])
+}
+
+/// The backups of the VM, in a folder that both sites see.
+struct Backups<'a> {
+    sites: &'a Sites,
+    folder: PathBuf,
+    work: PathBuf,
+}
+
+impl Backups<'_> {
+    fn bytes(&self) -> u64 {
+        let files = fs::read_dir(&self.folder).expect("a folder of the bench").flatten();
+        let data = files.filter(|file| file.path().extension().is_some_and(|ending| ending == "data"));
+        data.map(|file| file.metadata().expect("a backup").len()).sum()
+    }
+
+    fn take(&self, level: &str) -> Measured {
+        let (before, socket) = (self.bytes(), self.work.join("backup.sock"));
+        let places = ["-o", path(&self.folder), "-S", path(&self.work), "-f", path(&socket)];
+        let words = [&["-U", "qemu:///system", "--noprogress", "-d", VM, "-l", level], &places[..]].concat();
+        let cost = self.sites.cost(|| drop(self.sites.home().run("virtnbdbackup", &words)));
+        (cost, self.bytes() - before)
+    }
+
+    /// Restores the newest backup at the second site, defines the VM and starts it.
+    fn restore(&self) -> Cost {
+        let [disks, socket, log] = ["restored", "restore.sock", "restore.log"].map(|name| self.work.join(name));
+        let places = ["-i", path(&self.folder), "-o", path(&disks), "-f", path(&socket), "-L", path(&log)];
+        let words = ["-U", "qemu:///system", "--noprogress", "--adjust-config", "--define", "--name", "restored"];
+        self.sites.cost(|| {
+            self.sites.away().run("virtnbdrestore", &[&words[..], &places].concat());
+            self.sites.away().virsh(&["start", "restored"]);
+        })
+    }
+}

@@ -1,0 +1,9 @@
+//! VMs of libvirt, on the hosts of the tests: root only, and after `./test --all` has fetched the guest.
+
+pub mod backup;
+pub mod cycles;
+mod disks;
+pub mod interval;
+mod processor;
+mod sites;
+pub mod sizes;
