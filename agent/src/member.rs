@@ -217,6 +217,7 @@ impl Membership {
         membership.watch_callers(&node, twins);
         membership.be_found(&node, gossip, view);
         membership.run(confirmed.run(node.clone()));
+        membership.run(crate::node::zeroes::keep(node.clone()));
         membership.act(&node, replicas.clone().run());
         membership.act(&node, senders.run());
         membership.act(&node, failover.run());

@@ -76,6 +76,8 @@ codes! {
     StaleSequence = "stale_sequence",
     /// The change set's point does not have the root of its disks.
     BadRoot = "bad_root",
+    /// An extent is out of place, or does not have its hash.
+    BadExtent = "bad_extent",
     /// The change set goes on where staging has not got to.
     BadResume = "bad_resume",
     /// The change set ended before all its extents had come.

@@ -139,6 +139,8 @@ bugs! {
     BaseNotCompared,
     /// A change set is acknowledged before its log is synced.
     StagedNotSynced,
+    /// A base is overwritten without a marker that says so.
+    RewriteNotMarked,
     /// A copy drops what it has staged although its holder has it, too.
     AgreedSetDropped,
     /// The holder does not wait for a node that is about to join the set.

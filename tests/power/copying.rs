@@ -42,7 +42,7 @@ fn copy(from: &Path, disk: &Path) -> Result<(), Refusal> {
     import.reuse(store.manifest())?;
     for similar in import.similar(store.manifest()) {
         let digests = source.digests(&similar.name, 0, u32::from(u8::MAX))?;
-        import.compare(&similar, &digests)?;
+        import.compare(&similar, 0, &digests)?;
     }
     for _ in 0..2 {
         while let Some(step) = import.next_step() {

@@ -42,11 +42,13 @@ pub struct Holder {
     committed: u64,
     /// Points exported and compared.
     pub compared: u64,
+    /// Older points kept. With none, each change set overwrites the bases.
+    keep: u8,
 }
 
 impl Holder {
     pub fn new() -> Self {
-        Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0 }
+        Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0, keep: KEEP }
     }
 
     fn commit(&mut self, store: &mut ReplicaStore, said: &mut Said) -> Result<(), Refusal> {
@@ -63,7 +65,7 @@ impl Holder {
             sender: SenderEpoch::from_number(3),
         };
         let mut store = ReplicaStore::open(&folder.join("replica"), vm())?;
-        store.set_recovery_points(KEEP)?;
+        store.set_recovery_points(self.keep)?;
         loop {
             if store.state().staged_whole {
                 self.commit(&mut store, said)?;
@@ -102,7 +104,8 @@ impl Workload for Holder {
         let points: Vec<u64> = store.manifest().points.iter().map(|point| point.sequence).collect();
         // A commit that a cut interrupted is completed by opening: its point may have taken the place of the head.
         let newest = points.last().copied().unwrap_or(0);
-        if said.listed > newest || (stays(said.listed) && said.listed > 0 && !points.contains(&said.listed)) {
+        let is_kept = self.keep > 0 && stays(said.listed) && said.listed > 0;
+        if said.listed > newest || (is_kept && !points.contains(&said.listed)) {
             return Err(format!("point {} was committed, listed are {points:?}", said.listed));
         }
         let state = store.state();
@@ -114,7 +117,7 @@ impl Workload for Holder {
         if !older.iter().all(|point| stays(*point)) || !older.windows(2).all(|pair| pair[0] + 3 == pair[1]) {
             return Err(format!("{points:?} are not those that stay, and the newest"));
         }
-        if points.len() > usize::from(KEEP) + 1 {
+        if points.len() > usize::from(self.keep) + 1 {
             return Err(format!("{points:?} are more points than were asked for"));
         }
         for point in points {
@@ -139,8 +142,16 @@ fn under_cuts(seed: u64, unsynced: Unsynced) -> PowerCuts {
 
 #[test]
 fn every_listed_point_survives_the_cuts() {
-    let mut holder = Holder::new();
-    let run = under_cuts(SEED, Unsynced::Nothing).run("every_listed_point_survives_the_cuts", &mut holder);
+    survives("every_listed_point_survives_the_cuts", Holder::new());
+}
+
+#[test]
+fn a_point_that_is_overwritten_survives_the_cuts() {
+    survives("a_point_that_is_overwritten_survives_the_cuts", Holder { keep: 0, ..Holder::new() });
+}
+
+fn survives(test: &str, mut holder: Holder) {
+    let run = under_cuts(SEED, Unsynced::Nothing).run(test, &mut holder);
     let Some(survived) = run.unwrap() else { return };
     println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
     assert_eq!(survived.cuts, crate::cuts(), "{survived:?}");

@@ -49,6 +49,7 @@ pub fn back(code: Option<Code>) -> Back {
             Code::BaseMismatch
             | Code::StaleSequence
             | Code::BadRoot
+            | Code::BadExtent
             | Code::BadResume
             | Code::ExtentsMissing
             | Code::Resized,

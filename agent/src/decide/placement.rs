@@ -114,8 +114,8 @@ fn grown(held: u64) -> u64 {
 
 /// Bytes that are counted for disks of `bytes`, of which `allocated` are in use, but no more than all.
 fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
-    // A replica has hashes of holes too: a 128th of the size for its blocks, and a 2048th for each of a few points.
-    let hashes = bytes / 100;
+    // What grows with the size: tables, the sums of each point, and the hashes of holes beside scattered data.
+    let hashes = bytes / 2000;
     allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
 }
 
@@ -301,7 +301,7 @@ mod tests {
             one.rooms[0].free_bytes = free;
             objection(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
         };
-        let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 100 + RESERVE_BYTES);
+        let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 2000 + RESERVE_BYTES);
         assert_eq!(thin(Some(held), needed), None);
         let refused = thin(Some(held), needed - 1).unwrap();
         assert!(refused.contains(&format!("hold {held} of their {} bytes", 1_u64 << 40)), "{refused}");
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(promised(&Replica { acknowledged: false, ..replica(1, here) }), 0, "the VM that is placed");
         let mut thin = Replica { acknowledged: false, allocated: Since(Some(1 << 30)), ..replica(2, here) };
         thin.vm.disks[0].bytes = 1 << 40;
-        assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 100);
+        assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 2000);
         assert_eq!([&thin, &filling].map(held_bytes), [1 << 30, 10]);
         assert_eq!(promised(&Replica { acknowledged: false, ..replica(2, other) }), 0);
         assert_eq!(promised(&Replica { storage: "fast".parse().unwrap(), ..filling.clone() }), 0);

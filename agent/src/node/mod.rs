@@ -27,6 +27,7 @@ pub mod tasks;
 pub mod vm_list;
 pub mod vm_side;
 pub mod watched;
+pub mod zeroes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

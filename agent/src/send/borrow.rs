@@ -14,7 +14,7 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::model::DiskSpec;
-use landfall_replica::image::tree::content_root_of;
+use landfall_replica::image::tree::{BLOCK_BYTES, content_root_of};
 
 use super::capture::lost_index;
 use super::record::{PointContent, Record};
@@ -100,7 +100,6 @@ impl Sender {
         let (sender_folder, spec) = (self.sender_folder.clone(), disk.clone());
         let begun = blocking(move || {
             let turn = sender_folder.enter();
-            room::check_index(&sender_folder.folder, &spec.target, spec.bytes)?;
             let indexes = sender_folder.indexes()?;
             Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, turn))
         });
@@ -109,7 +108,11 @@ impl Sender {
         while let Some(first) = next {
             let asked = IndexRequest::Regions { disk: disk.target.clone(), root, first };
             let IndexAnswer::Regions(part) = self.ask(from, asked).await? else { return Err(unexpected()) };
-            let pushed = blocking(move || open.0.push_part(first, &part).map(|next| (open, next)));
+            let (folder, target) = (self.sender_folder.folder.clone(), disk.target.clone());
+            let pushed = blocking(move || {
+                room::check_index(&folder, &target, part.blocks.len() as u64 / 32 * BLOCK_BYTES)?;
+                open.0.push_part(first, &part).map(|next| (open, next))
+            });
             (open, next) = pushed.await.map_err(|refusal| refusal.message)?;
         }
         let kept = blocking(move || {

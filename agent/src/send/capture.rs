@@ -263,7 +263,7 @@ impl Job {
         let found = match baseline.root().filter(|_| unchanged) {
             Some(root) => root,
             None => {
-                check_index(&self.sender_folder.folder, &spec.target, spec.bytes)?;
+                super::room::check_index_of(&self.sender_folder.folder, &spec.target, source)?;
                 let new = indexes.begin(&spec.target, spec.bytes)?;
                 let mut spool = |extent| writer.append(&extent);
                 scan(source, number, Baseline::Index(&baseline), new, self.clock.as_ref(), &mut spool)?.root

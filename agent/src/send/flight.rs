@@ -105,7 +105,8 @@ impl Sender {
         let mut wrapper = Wrapper::new(Purpose::ChangeSet, self.node.state().resolved_settings().compression);
         tokio::task::spawn_blocking(move || {
             let mut read = || {
-                let mut reader = ChangeSetReader::open(&spool)?;
+                // The holder checks each extent's hash, and a refusal makes the sender take another instant.
+                let mut reader = ChangeSetReader::open(&spool)?.unhashed();
                 reader.skip_to(first)?;
                 while let Some(extent) = reader.next_extent()? {
                     if ahead.blocking_send(Ok(wrapper.wrap(extent)?)).is_err() {

@@ -33,7 +33,7 @@ use crate::decide::resync::Indexes;
 use crate::node::blocking::blocking;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
-use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges};
+use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges, zeroes};
 use landfall_vm::service::{VmState, fault_beside_untracked};
 
 /// What the next capture compares with, and what is known of the changes since.
@@ -195,7 +195,7 @@ async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) 
 }
 
 /// The holder's hashes for `question`. A disk that has grown since its newest point is shorter there; the missing part
-/// counts as unknown and equals nothing. `end` is the known end of the holder's content, which this call may update.
+/// is zeroes, or else unknown and equal to nothing. `end` is the known end of the holder's content, which this call may update.
 async fn hashes_there(
     session: &mut Session,
     disk: &DiskSpec,
@@ -209,6 +209,11 @@ async fn hashes_there(
     };
     if hashes.len() < count {
         *end = (*end).min((question.first + hashes.len() as u64).saturating_mul(node_bytes));
+        let (missing, bytes) = (question.first + hashes.len() as u64..question.first + count as u64, disk.bytes);
+        if session.lacks_only_zeroes() {
+            let zeroes = move || Ok(missing.map(|node| zeroes::node(bytes, node_bytes, node)).collect::<Vec<_>>());
+            hashes.extend(blocking(zeroes).await?);
+        }
         hashes.resize(count, UNKNOWN);
     }
     Ok(hashes)
@@ -274,7 +279,7 @@ async fn fill(
         let whole = match pass {
             Pass::Everything => {
                 let last = last_scan(&source, clock.as_ref(), run, stopped)?;
-                room::check_index(&sender_folder.folder, &spec.target, spec.bytes)?;
+                room::check_index_of(&sender_folder.folder, &spec.target, &source)?;
                 let writer = sender_folder.indexes()?.begin(&spec.target, spec.bytes)?;
                 scan(&source, number, Baseline::Zeroes, writer, clock.as_ref(), &mut sink)?;
                 last

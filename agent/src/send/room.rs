@@ -7,9 +7,8 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::seam::Time;
-use landfall_replica::image::ChangeSetReader;
 use landfall_replica::image::durable::{self, free_bytes, no_room};
-use landfall_replica::image::tree::BLOCK_BYTES;
+use landfall_replica::image::{ChangeSetReader, Readable, data_bytes, index_bytes};
 use parking_lot::Mutex;
 
 /// What spools and indexes leave free. The state of a cluster with thousands of VMs has some 20 MB; the store has it twice,
@@ -22,10 +21,6 @@ const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
 
 /// The name of a spool in the folder of its sender.
 pub const SPOOL: &str = "spool";
-
-/// The size of an index's entry for one block, and of its header.
-const INDEX_ENTRY_BYTES: u64 = 32;
-const INDEX_HEAD_BYTES: u64 = 4096;
 
 #[derive(Clone, Copy, Debug)]
 struct Lack {
@@ -58,9 +53,19 @@ impl Room {
     }
 }
 
-/// Refuses if there is no room in `folder` for another index of the disk `target`.
-pub fn check_index(folder: &Path, target: &DiskTarget, disk_bytes: u64) -> Result<(), Refusal> {
-    let needed = INDEX_HEAD_BYTES + disk_bytes.div_ceil(BLOCK_BYTES) * INDEX_ENTRY_BYTES;
+/// Refuses if there is no room in `folder` for another index of `content`. Only its data counts, but finding that out
+/// takes time. Blocks.
+pub fn check_index_of(folder: &Path, target: &DiskTarget, content: &dyn Readable) -> Result<(), Refusal> {
+    let bytes = content.bytes();
+    check_index(folder, target, bytes).or_else(|_| check(folder, target, index_bytes(bytes, data_bytes(content)?)))
+}
+
+/// Refuses if there is no room in `folder` for the hashes of so many `bytes` of the disk `target`.
+pub fn check_index(folder: &Path, target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
+    check(folder, target, index_bytes(bytes, bytes))
+}
+
+fn check(folder: &Path, target: &DiskTarget, needed: u64) -> Result<(), Refusal> {
     let free = free_bytes(folder)?;
     if free >= needed.saturating_add(ROOM_KEPT) {
         return Ok(());

@@ -1,5 +1,6 @@
 //! One sending session over one VM: the sender's end of `landfall-data/1`.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::{Calls, Session as Streams};
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest, Hello, POINTS_TOLD, Staged, Tip, Welcome};
@@ -16,7 +18,7 @@ use landfall_proto::{Class, Refusal, frame};
 use quinn::{RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::parcel::Parcel;
@@ -28,8 +30,8 @@ use crate::send::transfers::Turn;
 use landfall_replica::image::Question;
 use landfall_replica::image::tree::Hash;
 
-/// How long the other side may take to answer, or to take one more frame. Staging a large change set and syncing it on
-/// a slow disk fits; a holder that is silent for longer counts as gone.
+/// How long the other side may take to answer, or to take one more frame, without reporting progress. One sync on a slow
+/// disk fits; a holder that is silent for longer counts as gone.
 const STALL: Duration = Duration::from_secs(60);
 
 /// How long a node may take to accept a session.
@@ -96,8 +98,9 @@ impl Trouble {
 /// An open session.
 pub struct Session {
     stream: SendStream,
-    /// Kept so that the connection outlives its stream.
-    _link: Link,
+    link: Link,
+    /// Changes whenever the holder reports progress.
+    working: watch::Receiver<()>,
     /// Given back with the session.
     place: Place,
     answers: mpsc::Receiver<Result<DataAnswer, String>>,
@@ -154,32 +157,39 @@ impl Session {
         let hello = frame::encode(hello, most).map_err(|error| Trouble::Lost(error.to_string()))?;
         meter.tally.count_traffic(0, hello.len() as u64);
         stream.write_all(&hello).await.map_err(|error| Trouble::Lost(error.to_string()))?;
-        let welcome = match timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await {
-            Ok(Ok(welcome)) => welcome,
-            Ok(Err(error)) => return Err(Trouble::Lost(error)),
-            Err(_) => return Err(Trouble::NoNode(format!("{} does not answer", target.address))),
-        };
-        let (newest, staged, comparable, mut points, confirmed) = match welcome {
-            Welcome::Ready { newest, staged, comparable, points, confirmed } => {
-                (newest, staged, comparable, points, confirmed)
+        let (newest, staged, comparable, mut points, confirmed) = loop {
+            let welcome = timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await;
+            let welcome = welcome.map_err(|_| Trouble::NoNode(format!("{} does not answer", target.address)))?;
+            match welcome.map_err(Trouble::Lost)? {
+                Welcome::Ready { newest, staged, comparable, points, confirmed } => {
+                    break (newest, staged, comparable, points, confirmed);
+                }
+                Welcome::Moved(to) => return Err(Trouble::Moved(Box::new(to))),
+                Welcome::NotHere => return Err(Trouble::NotHere),
+                Welcome::Refused(refusal) => return Err(Trouble::Refused(refusal)),
+                Welcome::Working(_) => {}
             }
-            Welcome::Moved(to) => return Err(Trouble::Moved(Box::new(to))),
-            Welcome::NotHere => return Err(Trouble::NotHere),
-            Welcome::Refused(refusal) => return Err(Trouble::Refused(refusal)),
         };
         points.truncate(POINTS_TOLD);
         let (heard, answers) = mpsc::channel(ANSWERS);
-        let counting = meter.tally.clone();
+        let (counting, (works, working)) = (meter.tally.clone(), watch::channel(()));
         tokio::spawn(async move {
             loop {
                 let answer = receive::<DataAnswer>(&mut recv, &counting).await;
                 let last = answer.is_err();
-                if heard.send(answer).await.is_err() || last {
+                if matches!(answer, Ok(DataAnswer::Working(_))) {
+                    works.send_replace(());
+                } else if heard.send(answer).await.is_err() || last {
                     return;
                 }
             }
         });
-        Ok(Self { stream, _link: link, place, answers, newest, staged, comparable, points, confirmed, meter })
+        Ok(Self { stream, link, working, place, answers, newest, staged, comparable, points, confirmed, meter })
+    }
+
+    /// Whether the holder has zeroes wherever it has no hashes, as beyond the old end of a disk that has grown.
+    pub fn lacks_only_zeroes(&self) -> bool {
+        self.link.level() >= Level(4)
     }
 
     /// Completes when another VM waits for this session's slot at the other node.
@@ -252,26 +262,37 @@ impl Session {
 
     /// Writes a piece of a frame after `wait`, which does not count as a stall.
     async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), Trouble> {
-        let Self { stream, answers, .. } = self;
+        let Self { stream, answers, working, .. } = self;
         let written = async {
             if !wait.is_zero() {
                 sleep(wait).await;
             }
-            match timeout(STALL, stream.write_chunk(piece)).await {
-                Ok(Ok(())) => Ok(()),
-                Ok(Err(error)) => Err(Trouble::Lost(error.to_string())),
-                Err(_) => Err(Trouble::Lost("the other side accepts no more data".to_owned())),
+            match unless_stalled(working, stream.write_chunk(piece)).await {
+                Some(written) => written.map_err(|error| Trouble::Lost(error.to_string())),
+                None => Err(Trouble::Lost("the other side accepts no more data".to_owned())),
             }
         };
         unless_answered(answers, written).await
     }
 
     async fn answer(&mut self) -> Result<DataAnswer, Trouble> {
-        match timeout(STALL, self.answers.recv()).await {
-            Ok(Some(Ok(answer))) => Ok(answer),
-            Ok(Some(Err(error))) => Err(Trouble::Lost(error)),
-            Ok(None) => Err(Trouble::Lost("the session has ended".to_owned())),
-            Err(_) => Err(Trouble::Lost("the other side does not answer".to_owned())),
+        match unless_stalled(&mut self.working, self.answers.recv()).await {
+            Some(Some(answer)) => answer.map_err(Trouble::Lost),
+            Some(None) => Err(Trouble::Lost("the session has ended".to_owned())),
+            None => Err(Trouble::Lost("the other side does not answer".to_owned())),
+        }
+    }
+}
+
+/// Does `work`, unless the holder reports no progress for [`STALL`] meanwhile.
+async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return Some(done),
+            Ok(()) = working.changed() => {}
+            () = sleep(STALL) => return None,
         }
     }
 }
@@ -296,8 +317,29 @@ fn unexpected(answer: DataAnswer) -> Trouble {
     match answer {
         DataAnswer::Moved(to) => Trouble::Moved(Box::new(to)),
         DataAnswer::Refused(refusal) => Trouble::Refused(refusal),
-        DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } => {
+        DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working(_) => {
             Trouble::Lost("the other side sent an answer that was not requested".to_owned())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_holder_may_take_as_long_as_it_makes_progress_and_no_longer() {
+        let ((works, mut working), began) = (watch::channel(()), Instant::now());
+        let hangs_after_an_hour = async {
+            for _ in 0..120 {
+                sleep(STALL / 2).await;
+                works.send_replace(());
+            }
+            std::future::pending::<()>().await;
+        };
+        assert_eq!(unless_stalled(&mut working, hangs_after_an_hour).await, None);
+        assert_eq!(began.elapsed(), STALL * 61);
     }
 }

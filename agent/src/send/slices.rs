@@ -2,7 +2,7 @@
 //!
 //! If the VM's process caches parts of an image, the file is unreliable, so the VM service shows the disk at an
 //! instant. One instant for a whole disk would block other work on the VM, above all a migration. So each slice has its
-//! own instant, with a pause after it. Reading runs at half speed, because the guest's writes wait for the same disk.
+//! own instant, with a pause after it. If reads are slow, the guest's writes wait for the same disk: then reading takes half of the time.
 //! The mark that was set beforehand finds what is written meanwhile.
 
 use std::ops::Range;
@@ -35,8 +35,8 @@ const TRIES: u32 = 4;
 /// The pause between requests for a busy VM, and their number: together an hour.
 pub(super) const BUSY_PAUSE: Duration = Duration::from_secs(2);
 pub(super) const BUSY_TRIES: u32 = 1800;
-/// Pauses shorter than this are saved up: a timer is no finer.
-const PAUSE_LEAST: Duration = Duration::from_millis(20);
+/// A read that takes this long has waited for the disk, and so would a write of the guest.
+const SLOW_READ: Duration = Duration::from_millis(10);
 
 /// Opens `disk` as it was at an instant: from the server that shows it, else from its image.
 pub(super) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
@@ -72,7 +72,7 @@ pub(super) struct Instants {
     pub states: watch::Receiver<Arc<State>>,
     pub vm: VmId,
     pub disk: DiskSpec,
-    /// Whether the guest gets its disk for as long as each read has taken.
+    /// Whether the guest gets its disk for as long as each slow read has taken.
     pub shares: bool,
 }
 
@@ -164,8 +164,6 @@ struct Slice {
     source: Source,
     standstill: Standstill,
     until: Time,
-    /// The remaining time in which the guest has the disk to itself.
-    owed: Duration,
 }
 
 impl Slices {
@@ -188,9 +186,9 @@ impl Slices {
             let began = self.instants.clock.now();
             match work(&slice.source) {
                 Ok(done) => {
-                    slice.owed += self.instants.clock.now().since(began);
-                    if self.instants.shares && slice.owed >= PAUSE_LEAST {
-                        self.pause(std::mem::take(&mut slice.owed));
+                    let took = self.instants.clock.now().since(began);
+                    if self.instants.shares && took >= SLOW_READ {
+                        self.pause(took);
                     }
                     return Ok(done);
                 }
@@ -224,7 +222,7 @@ impl Slices {
             }
         };
         match open_at(&instant.frozen.images, &instant.views, disk) {
-            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR), owed: Duration::ZERO }),
+            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR) }),
             Err(refusal) => {
                 drop(runtime.block_on(standstill.end()));
                 Err(refusal)

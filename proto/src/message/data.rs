@@ -8,6 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Epoch, Root, SenderEpoch, UnixMillis, VmId};
+use crate::level::Form;
 use crate::message::broker::Location;
 use crate::message::control::{Consistency, Point};
 use crate::message::pass::PassHello;
@@ -70,6 +71,8 @@ pub enum Welcome {
     NotHere,
     /// Refused; nothing was changed.
     Refused(Refusal),
+    /// As [`DataAnswer::Working`]: another welcome follows.
+    Working(Form<4>),
 }
 
 /// Points that each side sends the other: the newest and the 24 older ones that a replica can be asked to keep.
@@ -206,6 +209,8 @@ pub enum DataAnswer {
     Moved(Location),
     /// Refused or failed; the change set in flight is dropped.
     Refused(Refusal),
+    /// No answer yet, but the holder's work on this replica has made progress. It may come at any time.
+    Working(Form<4>),
 }
 
 /// Bytes of a file that one digest is of.
@@ -213,6 +218,9 @@ pub const DIGEST_BYTES: u64 = 64 * 1024;
 
 /// Digests in one answer: 64 MiB of a file, which is read within the time that a copying session waits.
 pub const DIGESTS_MAX: u32 = 1024;
+
+/// Parts of a file in one answer: 64 KiB.
+pub const RUNS_MAX: usize = 4096;
 
 /// A frame of a copying session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -243,6 +251,15 @@ pub enum CopyRequest {
     /// The copy is complete, verified and durable: hand the replica over, or admit the asker to the in-sync set,
     /// whichever it was to copy for. Only after a `List` with `freeze`.
     Complete,
+    /// The parts of one file that are no holes.
+    Runs {
+        /// Since level 4.
+        form: Form<4>,
+        /// The file's name in the replica's folder.
+        file: String,
+        /// The byte offset from which they are wanted.
+        offset: u64,
+    },
 }
 
 /// A replica's files at one moment, for a copy.
@@ -269,4 +286,6 @@ pub enum CopyAnswer {
     Piece(#[serde(with = "crate::codec::bytes")] Vec<u8>),
     /// Refused or failed.
     Refused(Refusal),
+    /// The starts and ends of the next parts that are no holes. None follow if they are fewer than [`RUNS_MAX`].
+    Runs(Form<4>, Vec<(u64, u64)>),
 }

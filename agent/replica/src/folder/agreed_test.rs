@@ -30,13 +30,12 @@ fn copy(from: &mut ReplicaStore, to: &std::path::Path, reuse: bool) -> u64 {
     if reuse {
         import.reuse(from.manifest()).unwrap();
         for similar in import.similar(from.manifest()) {
-            let (mut offset, mut digests) = (0, Vec::new());
+            let mut offset = 0;
             while offset < similar.bytes {
                 let some = source.digests(&similar.name, offset, 2).unwrap();
+                import.compare(&similar, offset, &some).unwrap();
                 offset += some.len() as u64 * landfall_proto::message::data::DIGEST_BYTES;
-                digests.push(some);
             }
-            digests.iter().for_each(|some| import.compare(&similar, some).unwrap());
         }
     }
     while let Some(step) = import.next_step() {

@@ -1,4 +1,4 @@
-//! Taking over from a replica's own files, piece by piece, what another node's files have alike.
+//! What a copy need not ask for: the holes of the other node's files, and the pieces that its own files have alike.
 //!
 //! Where a node was away for longer than its points are kept, no point is common to both. The bases of a disk are laid
 //! out alike all the same, since both were made by one rule, so that most pieces of the one are those of the other, at
@@ -6,6 +6,7 @@
 //! were the layouts to differ, fewer pieces would be alike and more be copied, and nothing else. Everything blocks.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -13,10 +14,11 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{DIGEST_BYTES, EXTENT_MAX};
 
 use super::import::Import;
-use super::layout::Layout;
+use super::layout::{Layout, MANIFEST};
 use super::leftover;
 use super::manifest::Manifest;
 use crate::image::durable::{self, fault};
+use crate::image::{Ranges, tree};
 
 /// A file of another node, and the one here that may be alike.
 #[derive(Clone, Debug)]
@@ -26,6 +28,35 @@ pub struct Similar {
     /// Its size there, in bytes.
     pub bytes: u64,
     own: PathBuf,
+}
+
+/// From this size on, asking for the holes of a file costs less than asking for their pieces.
+const LARGE_BYTES: u64 = 4 << 20;
+
+/// What is to be asked for of one file: its `data`, except what was `taken` over. Both are in order.
+#[derive(Debug)]
+pub(super) struct Parts {
+    data: Vec<Range<u64>>,
+    taken: Vec<Range<u64>>,
+}
+
+impl Parts {
+    fn all(bytes: u64) -> Self {
+        Self { data: std::iter::once(0..bytes).collect(), taken: Vec::new() }
+    }
+
+    fn next(&self, mut offset: u64) -> Option<Range<u64>> {
+        let from =
+            |ranges: &[Range<u64>], at: u64| ranges.get(ranges.partition_point(|range| range.end <= at)).cloned();
+        loop {
+            let data = from(&self.data, offset)?;
+            offset = offset.max(data.start);
+            match from(&self.taken, offset) {
+                Some(taken) if taken.start <= offset => offset = taken.end,
+                taken => return Some(offset..taken.map_or(data.end, |taken| taken.start.min(data.end))),
+            }
+        }
+    }
 }
 
 impl Import {
@@ -44,30 +75,59 @@ impl Import {
         similar.collect()
     }
 
-    /// Compares the next pieces of a similar file by their hashes, and takes over those that are the same.
-    pub fn compare(&mut self, similar: &Similar, digests: &[[u8; 32]]) -> Result<(), Refusal> {
+    /// The files of this pass that are large enough to ask where their holes are.
+    pub fn large_files(&self) -> Vec<(String, u64)> {
+        let is_large =
+            |(name, bytes): &&(String, u64)| *bytes > LARGE_BYTES && name != MANIFEST && !self.kept.contains(name);
+        self.files.iter().filter(is_large).cloned().collect()
+    }
+
+    /// Asks only for `data` of a file of `bytes`: the rest are holes. Before anything of the pass is asked for.
+    pub fn skip_holes(&mut self, name: &str, bytes: u64, data: Ranges) -> Result<(), Refusal> {
+        self.prepare(name, bytes)?.1.data = data.finish();
+        Ok(())
+    }
+
+    /// The parts of a similar file whose digests are worth asking for.
+    pub fn data_of(&self, similar: &Similar) -> Vec<Range<u64>> {
+        self.alike.get(&similar.name).map_or_else(|| Parts::all(similar.bytes).data, |parts| parts.data.clone())
+    }
+
+    /// Opens a file of this pass ahead of its pieces, and creates it the first time.
+    fn prepare(&mut self, name: &str, bytes: u64) -> Result<(File, &mut Parts), Refusal> {
+        let path = self.layout.path(name);
+        let file = match self.alike.contains_key(name) {
+            true => File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?,
+            false => durable::create(&path)?,
+        };
+        file.set_len(bytes).map_err(|error| fault("write", &path, &error))?;
+        Ok((file, self.alike.entry(name.to_owned()).or_insert_with(|| Parts::all(bytes))))
+    }
+
+    /// Compares the pieces of a similar file from `offset` on by their hashes, and takes over those that are the same.
+    /// Offsets come in order.
+    pub fn compare(&mut self, similar: &Similar, offset: u64, digests: &[[u8; 32]]) -> Result<(), Refusal> {
         let path = self.layout.path(&similar.name);
         let failed = |error: std::io::Error| fault("copy", &path, &error);
         let own = File::open(&similar.own).map_err(|error| fault("open", &similar.own, &error))?;
         let own_bytes = own.metadata().map_err(failed)?.len();
-        let alike = self.alike.entry(similar.name.clone()).or_default();
-        let new = match alike.is_empty() {
-            true => durable::create(&path)?,
-            false => File::options().write(true).open(&path).map_err(failed)?,
-        };
-        new.set_len(similar.bytes).map_err(failed)?;
+        let (new, parts) = self.prepare(&similar.name, similar.bytes)?;
         let mut buffer = vec![0; DIGEST_BYTES as usize];
-        for digest in digests {
-            let start = alike.len() as u64 * DIGEST_BYTES;
-            let length = similar.bytes.saturating_sub(start).min(DIGEST_BYTES);
+        for (start, digest) in (offset..similar.bytes).step_by(DIGEST_BYTES as usize).zip(digests) {
+            let length = (similar.bytes - start).min(DIGEST_BYTES);
             let (piece, there) = (&mut buffer[..length as usize], own_bytes.saturating_sub(start).min(length));
             piece.fill(0);
             own.read_exact_at(&mut piece[..there as usize], start).map_err(failed)?;
-            let same = blake3::hash(piece).as_bytes() == digest;
-            if same && piece.iter().any(|byte| *byte != 0) {
+            if blake3::hash(piece).as_bytes() != digest {
+                continue;
+            }
+            if !tree::is_zero(piece) {
                 durable::step("write copy").and_then(|()| new.write_all_at(piece, start)).map_err(failed)?;
             }
-            alike.push(same);
+            match parts.taken.last_mut() {
+                Some(last) if last.end == start => last.end += length,
+                _ => parts.taken.push(start..start + length),
+            }
         }
         Ok(())
     }
@@ -75,13 +135,8 @@ impl Import {
     /// The part of a listed file from `offset` on that is still to be asked for: where it begins, and how long it is.
     /// `None` at its end.
     pub(super) fn next_part(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
-        let whole = |at: u64| (at < size).then(|| (at, (size - at).min(EXTENT_MAX as u64) as u32));
-        let Some(alike) = self.alike.get(name) else { return whole(offset) };
-        let taken = |at: u64| alike.get((at / DIGEST_BYTES) as usize).copied().unwrap_or(false);
-        let start = (offset..size).step_by(DIGEST_BYTES as usize).find(|at| !taken(*at))?;
-        let (_, most) = whole(start)?;
-        let end = (start..start + u64::from(most)).step_by(DIGEST_BYTES as usize).find(|at| taken(*at));
-        Some((start, end.map_or(most, |end| (end - start) as u32)))
+        let part = self.alike.get(name).map_or(Some(offset..size), |parts| parts.next(offset))?;
+        (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
     }
 
     /// Makes what was taken over durable.

@@ -8,18 +8,15 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use imago::qcow2::Qcow2;
-use imago::{FormatAccess, FormatDriverBuilder, Mapping, PermissiveImplicitOpenGate};
 use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, Extent};
+use rustix::fs::{FallocateFlags, fallocate};
 
-use super::chain::{COPY_BYTES, damaged, image_bytes};
-use crate::image::durable::{self, fault};
-use crate::image::qcow2;
+use super::chain::{damaged, image_bytes};
+use crate::image::clusters::{Clusters, Place};
+use crate::image::durable::{self, WriteBack, fault};
 use crate::image::source::{Readable, Run};
-use crate::image::wait::wait;
-
-type Imago = imago::file::File;
+use crate::image::{extent, holes, qcow2};
 
 /// A base, open for reading or changing its data clusters.
 #[derive(Debug)]
@@ -29,6 +26,7 @@ pub struct Base {
     bytes: u64,
     /// Where the guest's bytes are: offset in the disk, offset in the file, length; in order, without gaps.
     runs: Vec<(u64, u64, u64)>,
+    write_back: WriteBack,
 }
 
 impl Base {
@@ -38,13 +36,9 @@ impl Base {
         if layer.backing.is_some() || layer.bytes != image_bytes(bytes) {
             return Err(damaged(path, &format!("is no base of a disk of {bytes} bytes")));
         }
-        let failed = |error: io::Error| fault("open", path, &error);
-        let image = wait(Box::pin(Qcow2::<Imago>::builder_path(path).open(PermissiveImplicitOpenGate::default())))
-            .map_err(failed)?;
-        let (image, mut runs, mut at) = (FormatAccess::new(image), Vec::<(u64, u64, u64)>::new(), 0);
-        while at < layer.bytes {
-            let (mapping, length) = wait(Box::pin(image.get_mapping(at, layer.bytes - at))).map_err(failed)?;
-            let Mapping::Raw { offset, writable: true, .. } = mapping else {
+        let (image, mut runs, mut at) = (Clusters::open(layer)?, Vec::<(u64, u64, u64)>::new(), 0);
+        while at < image.layer.bytes {
+            let (Place::Here(offset), length) = image.find(at, image.layer.bytes - at)? else {
                 return Err(damaged(path, &format!("has no cluster of its own for disk offset {at}")));
             };
             match runs.last_mut() {
@@ -53,8 +47,17 @@ impl Base {
             }
             at += length;
         }
-        let file = File::options().read(true).write(true).open(path).map_err(failed)?;
-        Ok(Self { file, path: path.to_owned(), bytes, runs })
+        let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
+        Ok(Self { file, path: path.to_owned(), bytes, runs, write_back: WriteBack::default() })
+    }
+
+    /// Where the bytes from `offset` of the disk on are in the file, and how many of them, at most `max`.
+    fn part(&self, offset: u64, max: u64) -> io::Result<(u64, u64)> {
+        let before = &self.runs[..self.runs.partition_point(|(start, ..)| *start <= offset)];
+        match before.last().filter(|(start, _, have)| offset < start + have) {
+            Some((start, host, have)) => Ok((host + (offset - start), max.min(start + have - offset))),
+            None => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
     }
 
     /// Calls `each` with the parts of a range: offset in the file, offset in the range, length.
@@ -66,15 +69,8 @@ impl Base {
     ) -> io::Result<()> {
         let (mut at, end) = (offset, offset + length);
         while at < end {
-            let run = self.runs.partition_point(|(start, ..)| *start <= at).checked_sub(1);
-            let Some((start, host, have)) = run.and_then(|run| self.runs.get(run)).copied() else {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            };
-            let now = (end - at).min((start + have).saturating_sub(at));
-            if now == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            each(host + (at - start), (at - offset) as usize, now)?;
+            let (host, now) = self.part(at, end - at)?;
+            each(host, (at - offset) as usize, now)?;
             at += now;
         }
         Ok(())
@@ -84,7 +80,9 @@ impl Base {
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
         self.parts(offset, data.len() as u64, |host, from, length| {
             durable::step("write base")?;
-            self.file.write_all_at(&data[from..from + length as usize], host)
+            self.file.write_all_at(&data[from..from + length as usize], host)?;
+            self.write_back.written(&self.file, host, length);
+            Ok(())
         })
         .map_err(|error| fault("write", &self.path, &error))
     }
@@ -93,7 +91,7 @@ impl Base {
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
         self.parts(offset, length, |host, _, length| {
             durable::step("zero base")?;
-            punch(&self.file, host, length)
+            holes::punch(&self.file, host, length)
         })
         .map_err(|error| fault("write", &self.path, &error))
     }
@@ -106,20 +104,22 @@ impl Base {
         }
     }
 
+    /// Has the file system set room aside for the data of a checked extent. The content stays as it is.
+    pub(super) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
+        self.parts(extent.offset, extent::data_length(extent), |host, _, length| {
+            durable::step("reserve base")?;
+            Ok(fallocate(&self.file, FallocateFlags::KEEP_SIZE, host, length)?)
+        })
+        .map_err(|error| fault("reserve room in", &self.path, &error))
+    }
+
     /// Bytes of the disk that the file system keeps for it: what was never written, or zeroed, takes no room.
     pub fn stored_bytes(&self) -> Result<u64, Refusal> {
-        let mut stored = 0;
-        for (_, host, length) in &self.runs {
-            let (mut at, end) = (*host, host + length);
-            while let Some((from, until)) =
-                next_data(&self.file, at).map_err(|error| fault("read", &self.path, &error))?
-            {
-                stored += until.min(end).saturating_sub(from.min(end));
-                at = until;
-                if at >= end {
-                    break;
-                }
-            }
+        let (mut stored, mut at) = (0, 0);
+        while at < self.bytes {
+            let run = self.run_at(at, self.bytes - at)?;
+            stored += if run.hole { 0 } else { run.length };
+            at += run.length;
         }
         Ok(stored)
     }
@@ -130,41 +130,14 @@ impl Base {
     }
 }
 
-/// The next run of the file from `at` that is no hole: where it starts and ends.
-fn next_data(file: &File, at: u64) -> io::Result<Option<(u64, u64)>> {
-    use rustix::fs::{SeekFrom, seek};
-    match seek(file, SeekFrom::Data(at)) {
-        Ok(from) => Ok(Some((from, seek(file, SeekFrom::Hole(from))?))),
-        // None from here on.
-        Err(rustix::io::Errno::NXIO) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
-    use rustix::fs::{FallocateFlags, fallocate};
-    match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
-        Err(rustix::io::Errno::OPNOTSUPP) => {
-            let zeroes = vec![0; length.min(COPY_BYTES) as usize];
-            let mut done = 0;
-            while done < length {
-                let now = (length - done).min(COPY_BYTES);
-                file.write_all_at(&zeroes[..now as usize], offset + done)?;
-                done += now;
-            }
-            Ok(())
-        }
-        other => other.map_err(io::Error::from),
-    }
-}
-
 impl Readable for Base {
     fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    fn run_at(&self, _offset: u64, max: u64) -> Result<Run, Refusal> {
-        Ok(Run { hole: false, length: max })
+    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+        let (host, length) = self.part(offset, max).map_err(|error| fault("read", &self.path, &error))?;
+        holes::run_at(&self.file, &self.path, host, length)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

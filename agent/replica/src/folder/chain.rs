@@ -6,14 +6,13 @@
 //! that the folder can be moved. Everything blocks.
 
 use std::fs::File;
-use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use imago::format::PreallocateMode;
 use imago::qcow2::Qcow2;
 use imago::{
-    FormatAccess, FormatCreateBuilder, FormatDriverBuilder, Mapping, PermissiveImplicitOpenGate, Storage,
-    StorageCreateOptions,
+    FormatAccess, FormatCreateBuilder, FormatDriverBuilder, PermissiveImplicitOpenGate, Storage, StorageCreateOptions,
 };
 use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::refusal::{Class, quoted};
@@ -21,19 +20,23 @@ use landfall_proto::{Code, Refusal};
 
 use super::base::Base;
 use super::layout::{Layout, is_plain};
+use crate::image::clusters::{Clusters, Place};
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::qcow2;
 use crate::image::source::{Layers, Readable, Run};
-use crate::image::tree::BLOCK_BYTES;
+use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 use crate::image::wait::wait;
 
 /// What one copy between files takes.
-pub(super) const COPY_BYTES: u64 = 1 << 20;
+const COPY_BYTES: u64 = 1 << 20;
 /// qcow2 counts in sectors: a disk that ends within one is padded with zeroes.
 const SECTOR_BYTES: u64 = 512;
 /// What the first-level table of an overlay takes at most: each reader of a chain holds that of every layer in memory.
 const TABLE_MOST: u64 = 256 << 10;
+
+/// The clusters that a base should have at most: 2 MiB of tables.
+const BASE_CLUSTERS: u64 = 1 << 18;
 
 type Imago = imago::file::File;
 
@@ -66,6 +69,12 @@ fn overlay_cluster(bytes: u64) -> u64 {
     cluster
 }
 
+/// The clusters of a base for a disk of `bytes`. Nothing is ever copied around a block there, so they grow with the disk
+/// up to qcow2's largest: the tables of 2 TiB then take 10 MiB instead of 320.
+fn base_cluster(bytes: u64) -> u64 {
+    (bytes / BASE_CLUSTERS).next_power_of_two().clamp(LEAF_BYTES, 2 << 20)
+}
+
 fn create_file(path: &Path) -> Result<Imago, Refusal> {
     let options = StorageCreateOptions::new().filename(path).overwrite(true);
     durable::step("create image")
@@ -82,7 +91,8 @@ fn sync_path(path: &Path) -> Result<(), Refusal> {
 pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
     let file = create_file(&temporary)?;
-    let builder = Qcow2::<Imago>::create_builder(file).size(image_bytes(bytes));
+    let builder =
+        Qcow2::<Imago>::create_builder(file).size(image_bytes(bytes)).cluster_size(base_cluster(bytes) as usize);
     wait(Box::pin(builder.preallocate(PreallocateMode::FormatAllocate).create()))
         .map_err(|error| fault("create", &temporary, &error))?;
     sync_path(&temporary)?;
@@ -214,8 +224,7 @@ impl Readable for PointDisk {
 
 /// Which parts of a disk an overlay has itself, asked for in order.
 pub struct OwnClusters {
-    image: FormatAccess<Imago>,
-    path: PathBuf,
+    image: Clusters,
     /// Up to where the overlay was looked at, and whether the run that ends there is its own.
     seen: (u64, bool),
 }
@@ -223,29 +232,22 @@ pub struct OwnClusters {
 impl OwnClusters {
     /// Looks at the overlay at `path`, without what it is based on.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
-        let builder = Qcow2::<Imago>::builder_path(path).backing(None);
-        let opened = wait(Box::pin(builder.open(PermissiveImplicitOpenGate::default())));
-        let image = FormatAccess::new(opened.map_err(|error| fault("open", path, &error))?);
-        Ok(Self { image, path: path.to_owned(), seen: (0, false) })
+        Ok(Self { image: Clusters::open(qcow2::inspect(path)?)?, seen: (0, false) })
     }
 
     /// Whether what is at `at` is in the overlay itself, and up to where the next bytes are the same. Past the end of
     /// its disk, which a later overlay may have grown, it has nothing.
     pub fn run_at(&self, at: u64) -> Result<(bool, u64), Refusal> {
-        let size = self.image.size();
+        let size = self.image.layer.bytes;
         if at >= size {
             return Ok((false, u64::MAX));
         }
-        let mapped = wait(Box::pin(self.image.get_mapping(at, size - at)));
-        let (mapping, length) = mapped.map_err(|error| fault("read the tables of", &self.path, &error))?;
-        if length == 0 || matches!(mapping, Mapping::Eof { .. }) {
-            return Err(damaged(&self.path, "ends before its disk does"));
-        }
-        Ok((!matches!(mapping, Mapping::Zero { explicit: false, .. }), at + length))
+        let (place, length) = self.image.find(at, size - at)?;
+        Ok((place != Place::Below, at + length))
     }
 
     /// Whether any of `range` is in the overlay itself, in whatever order it is asked.
-    pub fn has_any(&self, range: &std::ops::Range<u64>) -> Result<bool, Refusal> {
+    pub fn has_any(&self, range: &Range<u64>) -> Result<bool, Refusal> {
         let (mut at, mut found) = (range.start, false);
         while !found && at < range.end {
             (found, at) = self.run_at(at)?;
@@ -253,13 +255,13 @@ impl OwnClusters {
         Ok(found)
     }
 
-    /// Whether any of `range` is in the overlay itself. Each range begins where the one before ended.
-    pub fn touch(&mut self, range: &std::ops::Range<u64>) -> Result<bool, Refusal> {
-        let (mut until, mut own) = self.seen;
+    /// Whether any of `range` is in the overlay itself. Ranges come in order.
+    pub fn touch(&mut self, range: &Range<u64>) -> Result<bool, Refusal> {
+        let (mut until, mut own) = if self.seen.0 < range.start { (range.start, false) } else { self.seen };
         let mut found = own && until > range.start;
         while until < range.end {
-            if until >= self.image.size() {
-                return Err(damaged(&self.path, "ends before its disk does"));
+            if until >= self.image.layer.bytes {
+                return Err(damaged(&self.image.layer.path, "ends before its disk does"));
             }
             (own, until) = self.run_at(until)?;
             found |= own;
@@ -279,7 +281,7 @@ pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refu
     }
     durable::set_read_only(&base_path, false)?;
     let target = Base::open(&base_path, below.bytes)?;
-    copy_own_clusters(&overlay_path, &target)?;
+    copy_own_clusters(layout, &overlay_path, &target)?;
     target.sync()?;
     durable::set_read_only(&base_path, true)?;
     Ok(base_path)
@@ -291,51 +293,58 @@ fn rebuild(layout: &Layout, overlay: &str, bytes: u64) -> Result<PathBuf, Refusa
     let path = layout.path(&format!("{overlay}.base{}", durable::TEMPORARY));
     create_base(&path, bytes)?;
     let target = Base::open(&path, bytes)?;
-    let (mut at, mut buffer) = (0, vec![0; COPY_BYTES as usize]);
-    while at < bytes {
-        let run = content.run_at(at, (bytes - at).min(COPY_BYTES))?;
-        if !run.hole {
-            let data = &mut buffer[..run.length as usize];
-            content.read_at(at, data)?;
-            if data.iter().any(|byte| *byte != 0) {
-                target.write(at, data)?;
-            }
-        }
-        at += run.length;
-    }
+    copy_range(layout, &content, 0..bytes, &mut |at, data| match data {
+        Stretch::Data(data) if !tree::is_zero(data) => target.write(at, data),
+        _ => Ok(()),
+    })?;
     target.sync()?;
     durable::set_read_only(&path, true)?;
     Ok(path)
 }
 
 /// Writes what the overlay has of its own into `target`: its data, and the zeroes that it says explicitly.
-fn copy_own_clusters(overlay: &Path, target: &Base) -> Result<(), Refusal> {
-    let failed = |error: io::Error| fault("read", overlay, &error);
-    let builder = Qcow2::<Imago>::builder_path(overlay).backing(None);
-    let opened = wait(Box::pin(builder.open(PermissiveImplicitOpenGate::default()))).map_err(failed)?;
-    let image = FormatAccess::new(opened);
-    let (mut at, mut buffer) = (0, vec![0; COPY_BYTES as usize]);
-    while at < image.size() {
-        let (mapping, length) = wait(Box::pin(image.get_mapping(at, image.size() - at))).map_err(failed)?;
-        let now = match mapping {
-            Mapping::Zero { explicit: false, .. } => length,
-            Mapping::Zero { .. } => {
-                target.zero(at, length)?;
-                length
-            }
-            Mapping::Eof { .. } => return Err(damaged(overlay, "ends before its disk does")),
-            _ => {
-                let now = length.min(COPY_BYTES);
-                let data = &mut buffer[..now as usize];
-                wait(Box::pin(image.read(&mut *data, at))).map_err(failed)?;
-                target.write(at, data)?;
-                now
-            }
-        };
-        if now == 0 {
-            return Err(damaged(overlay, "has an empty run"));
+fn copy_own_clusters(layout: &Layout, overlay: &Path, target: &Base) -> Result<(), Refusal> {
+    let (view, own, mut at) = (Layers::open(overlay)?, OwnClusters::open(overlay)?, 0);
+    while at < view.bytes() {
+        let (is_own, until) = own.run_at(at)?;
+        if is_own {
+            copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
+                Stretch::Data(data) => target.write(at, data),
+                Stretch::Zeroes(length) => target.zero(at, length),
+            })?;
         }
-        at += now;
+        at = until;
+    }
+    Ok(())
+}
+
+/// A part of a disk that is copied.
+pub(super) enum Stretch<'a> {
+    Data(&'a [u8]),
+    Zeroes(u64),
+}
+
+/// Hands `range` of `content` to `write` in parts, each with its offset.
+pub(super) fn copy_range(
+    layout: &Layout,
+    content: &dyn Readable,
+    range: Range<u64>,
+    write: &mut dyn FnMut(u64, Stretch<'_>) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let (mut at, mut buffer) = (range.start, vec![0; COPY_BYTES.min(range.end - range.start) as usize]);
+    while at < range.end {
+        let run = content.run_at(at, range.end - at)?;
+        if run.hole {
+            write(at, Stretch::Zeroes(run.length))?;
+        } else {
+            for from in (at..at + run.length).step_by(buffer.len()) {
+                let data = &mut buffer[..COPY_BYTES.min(at + run.length - from) as usize];
+                content.read_at(from, data)?;
+                write(from, Stretch::Data(data))?;
+                layout.pulse.beat();
+            }
+        }
+        at += run.length;
     }
     Ok(())
 }

@@ -13,14 +13,16 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 
 use super::chain::{self, OwnClusters, PointDisk};
-use super::export::sound_leaves;
 use super::fill::make_index;
-use super::layout::Layout;
+use super::layout::{Layout, spare_name};
 use super::manifest::{DiskEntry, Manifest, PointEntry};
 use super::proofs::{Damage, RANGES_MAX};
+use super::read_back::sound_leaves;
 use super::verify::{examine_disk, push, range_of};
 use crate::image::durable;
-use crate::image::index::{HashIndex, IndexWriter};
+use crate::image::index::{HashIndex, UNKNOWN};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
+use crate::image::regions::REGION_BYTES;
 use crate::image::source::Readable;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 
@@ -109,7 +111,7 @@ impl Checked {
 
 fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal> {
     let (content, index) = (PointDisk::open(layout, &disk.file, disk.bytes)?, layout.index(&disk.target));
-    let read = make_index(&content, &index);
+    let read = make_index(layout, &disk.target, &content);
     if read.as_ref().is_ok_and(|root| *root == disk.root) {
         if sound_leaves(layout, disk).is_none() {
             write_leaves(layout, disk)?;
@@ -118,7 +120,7 @@ fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal
     }
     // Read once more, to say where.
     let mut damage = Vec::new();
-    examine_disk(layout, disk, Some(&content), &mut damage, &mut |_| Ok(()))?;
+    examine_disk(layout, disk, Some(&content), &mut damage, &mut |_, _| Ok(()))?;
     match read {
         Ok(_) => {}
         // Whatever it was, it was not in what the files say.
@@ -136,21 +138,20 @@ fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal
 fn write_leaves(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
     let path = layout.path(&disk.leaves);
+    // The level is not known here, but whoever wrote a sparse file knew it.
+    let thin = HashIndex::open(&path)?.is_some_and(|damaged| damaged.is_thin());
     // It may be linked to the file that is damaged, which is not this copy's.
     durable::remove(&path)?;
-    let mut leaves = IndexWriter::create(&path, disk.bytes, LEAF_BYTES)?;
-    let (mut leaf, count) = (0, tree::node_count(disk.bytes, LEAF_BYTES));
-    while leaf < count {
-        let hashes = index.node_hashes(LEAF_BYTES, leaf, LEAVES_AT_ONCE)?;
-        leaf += hashes.len() as u64;
-        hashes.into_iter().try_for_each(|hash| leaves.push(hash))?;
+    let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_name(&disk.target)))?;
+    for first in (0..tree::node_count(disk.bytes, LEAF_BYTES)).step_by(PAGE_LEAVES as usize) {
+        match index.zero_regions(first * LEAF_BYTES / REGION_BYTES)? * REGION_BYTES >= PAGE_LEAVES * LEAF_BYTES {
+            true => leaves.write(&mut [UNKNOWN; PAGE_LEAVES as usize])?,
+            false => leaves.write(&mut index.node_hashes(LEAF_BYTES, first, PAGE_LEAVES as u32)?)?,
+        }
     }
     leaves.finish()?;
     durable::set_read_only(&path, true)
 }
-
-/// Leaf hashes that are made at once: 32 KiB of them.
-const LEAVES_AT_ONCE: u32 = 1024;
 
 /// Checks the overlays `above` what was read as `before`, and brings the disk's index to them.
 fn check_overlays(
@@ -169,9 +170,18 @@ fn check_overlays(
     let mut own = above.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
     let (mut now, mut then) = (leaves.hashes_from(0)?, earlier.hashes_from(0)?);
     let (mut damage, mut buffer) = (Vec::new(), vec![0; LEAF_BYTES as usize]);
-    for leaf in 0..leaves.count() {
+    let mut leaf = 0;
+    while leaf < leaves.count() {
+        let zeroes = now.zeroes_ahead()?.min(then.zeroes_ahead()?);
+        if let quiet @ 1.. = quiet_leaves(&own, before, leaf..leaf + zeroes)? {
+            now.skip(quiet);
+            then.skip(quiet);
+            leaf += quiet;
+            continue;
+        }
         let (wanted, old) = (now.next_hash()?, then.next_hash()?);
         let range = range_of(disk, leaf);
+        leaf += 1;
         let (start, was_damaged) = (range.start, before.is_damaged(&range));
         // Each is asked, since each goes on from where it was asked last.
         let mut touched = false;
@@ -196,4 +206,22 @@ fn check_overlays(
         }
     }
     Ok(damage)
+}
+
+/// How many of `leaves`, from the first on and in whole regions, no layer has and were not damaged `before`.
+fn quiet_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: Range<u64>) -> Result<u64, Refusal> {
+    let (start, mut end) = (leaves.start * LEAF_BYTES, leaves.end * LEAF_BYTES);
+    for part in before.damage.iter().filter(|part| start < part.end) {
+        end = end.min(part.start.max(start));
+    }
+    for layer in layers {
+        let mut at = start;
+        while at < end
+            && let (false, until) = layer.run_at(at)?
+        {
+            at = until;
+        }
+        end = end.min(at);
+    }
+    Ok((end - start) / REGION_BYTES * (REGION_BYTES / LEAF_BYTES))
 }

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use landfall_proto::message::data::{CopyListing, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX};
+use landfall_proto::message::data::{CopyListing, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, RUNS_MAX};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
@@ -21,6 +21,7 @@ use super::layout::MANIFEST;
 use super::pins::Pin;
 use super::store::ReplicaStore;
 use crate::image::durable::fault;
+use crate::image::holes;
 
 /// A replica's files, for one copying session. Its methods block, and may be used beside the store.
 #[derive(Debug)]
@@ -105,11 +106,30 @@ impl CopySource {
         Ok(digests)
     }
 
+    /// The next parts of a listed file that are no holes, from `offset` on: their starts and ends, in whole pieces of
+    /// [`DIGEST_BYTES`] up to its end. None follow if they are fewer than [`RUNS_MAX`].
+    pub fn runs(&self, file: &str, offset: u64) -> Result<Vec<(u64, u64)>, Refusal> {
+        let (size, path) = (self.size(file)?, self.pin.shared().layout.path(file));
+        let open = File::open(&path).map_err(|error| fault("open", &path, &error))?;
+        let (mut runs, mut at) = (Vec::new(), offset);
+        while at < size
+            && runs.len() < RUNS_MAX
+            && let Some(data) = holes::next_data(&open, at).map_err(|error| fault("read", &path, &error))?
+        {
+            at = data.end.min(size).next_multiple_of(DIGEST_BYTES).min(size);
+            runs.push((data.start - data.start % DIGEST_BYTES, at));
+        }
+        Ok(runs)
+    }
+
+    fn size(&self, file: &str) -> Result<u64, Refusal> {
+        let size = self.listing.files.iter().find(|(name, _)| name == file).map(|(_, size)| *size);
+        size.ok_or_else(|| Refusal::not_found("file", file).remedy("read one of the listed files"))
+    }
+
     /// `length` bytes of a listed file from `offset` on, without the zeroes that they end in.
     pub fn read(&mut self, file: &str, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
-        let Some(size) = self.listing.files.iter().find(|(name, _)| name == file).map(|(_, size)| *size) else {
-            return Err(Refusal::not_found("file", file).remedy("read one of the listed files"));
-        };
+        let size = self.size(file)?;
         let end = offset.checked_add(u64::from(length)).filter(|end| *end <= size);
         if end.is_none() || length as usize > EXTENT_MAX {
             let text = format!("{offset} (+{length})");

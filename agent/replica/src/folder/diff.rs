@@ -5,9 +5,10 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::message::control::DiskDifference;
 
 use super::chain::PointDisk;
-use super::export::{PinnedPoint, sound_leaves};
+use super::export::PinnedPoint;
 use super::layout::Layout;
 use super::manifest::DiskEntry;
+use super::read_back::sound_leaves;
 use crate::image::index::Hashes;
 use crate::image::source::Readable;
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
@@ -116,6 +117,14 @@ fn compare(mut sides: [Side<'_>; 2], bytes: u64, ranges: &mut Ranges) -> Result<
     let mut buffers = [vec![0; LEAF_BYTES as usize], vec![0; LEAF_BYTES as usize]];
     let mut offset = 0;
     while offset < bytes {
+        if let [Side { leaves: Some(left), .. }, Side { leaves: Some(right), .. }] = &mut sides
+            && let zeroes @ 1.. = left.zeroes_ahead()?.min(right.zeroes_ahead()?)
+        {
+            left.skip(zeroes);
+            right.skip(zeroes);
+            offset += zeroes * LEAF_BYTES;
+            continue;
+        }
         let length = LEAF_BYTES.min(bytes - offset);
         let mut hashes = [None; 2];
         for (side, hash) in sides.iter_mut().zip(&mut hashes) {

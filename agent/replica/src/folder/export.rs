@@ -16,13 +16,10 @@ use super::chain::PointDisk;
 use super::layout::Layout;
 use super::manifest::{DiskEntry, PointEntry};
 use super::pins::Pin;
+use super::read_back::{self, Wrong, sound_leaves};
 use crate::image::durable::{self, fault};
-use crate::image::index::{HashIndex, Hashes};
-use crate::image::source::Readable;
-use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
-
-/// What one read takes.
-const READ_BYTES: u64 = 1 << 20;
+use crate::image::pieces::Piece;
+use crate::image::tree::{self, LEAF_BYTES};
 
 /// What an export wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,10 +82,7 @@ impl PinnedPoint {
     pub fn verify(&self, progress: Progress<'_>) -> Result<(), Refusal> {
         let mut done = 0;
         for entry in &self.entry.disks {
-            self.read_disk(entry, &mut |offset, data| {
-                let _ = data;
-                progress(done + offset)
-            })?;
+            self.read_disk(entry, &mut |offset, _| progress(done + offset))?;
             done += entry.bytes;
         }
         Ok(())
@@ -156,8 +150,18 @@ impl PinnedPoint {
 
     fn read_disk(&self, entry: &DiskEntry, each: Each<'_>) -> Result<(), Refusal> {
         let content = self.open(entry).map_err(|refusal| self.damaged(entry, 0..entry.bytes, &refusal.message))?;
-        read_verified(&content, entry, self.layout(), each)
-            .map_err(|fault| fault.into_refusal(|range, why| self.damaged(entry, range, why)))
+        let mut checked = |piece: &Piece<'_>, wrong: Vec<Wrong>| match wrong.into_iter().next() {
+            Some((range, why)) => Err(self.damaged(entry, range, &why)),
+            None => each(piece.offset, piece.data),
+        };
+        if let Some(leaves) = sound_leaves(self.layout(), entry) {
+            return read_back::compare(&content, 0..entry.bytes, &leaves, &mut checked);
+        }
+        if read_back::root(&content, &mut checked)? != Some(entry.root.0) {
+            let why = "its content does not match its root hash, and its leaf hashes are lost";
+            return Err(self.damaged(entry, 0..entry.bytes, why));
+        }
+        Ok(())
     }
 
     pub(super) fn damaged(&self, entry: &DiskEntry, range: std::ops::Range<u64>, why: &str) -> Refusal {
@@ -170,103 +174,13 @@ impl PinnedPoint {
 }
 
 /// Takes a verified piece: its offset, and its bytes (`None` where it is zero).
-pub(super) type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
-
-/// Why a disk could not be read through.
-pub(super) enum ReadFault {
-    /// These bytes are not what the point lists, or cannot be read.
-    Damage(std::ops::Range<u64>, String),
-    /// The receiver of the bytes ended it.
-    Ended(Refusal),
-}
-
-impl ReadFault {
-    pub(super) fn into_refusal(self, damage: impl FnOnce(std::ops::Range<u64>, &str) -> Refusal) -> Refusal {
-        match self {
-            Self::Damage(range, why) => damage(range, &why),
-            Self::Ended(refusal) => refusal,
-        }
-    }
-}
-
-/// The leaf hashes of a disk at a point, where they make its root.
-pub(super) fn sound_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
-    let leaves = HashIndex::open(&layout.path(&entry.leaves)).ok().flatten()?;
-    let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
-    (fits && leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
-}
-
-/// Reads a disk and hands out what was found to be right.
-pub(super) fn read_verified(
-    content: &PointDisk,
-    entry: &DiskEntry,
-    layout: &Layout,
-    each: Each<'_>,
-) -> Result<(), ReadFault> {
-    let leaves = sound_leaves(layout, entry);
-    let mut known = match leaves.as_ref().map(|leaves| leaves.hashes_from(0)).transpose() {
-        Ok(known) => known,
-        Err(refusal) => return Err(ReadFault::Ended(refusal)),
-    };
-    let (mut buffer, mut offset) = (vec![0; READ_BYTES as usize], 0);
-    let mut merger = Merger::default();
-    while offset < entry.bytes {
-        let length = READ_BYTES.min(entry.bytes - offset);
-        let unreadable = |refusal: Refusal| ReadFault::Damage(offset..offset + length, refusal.message);
-        let run = content.run_at(offset, length).map_err(unreadable)?;
-        let data = if run.hole && run.length == length {
-            None
-        } else {
-            let data = &mut buffer[..length as usize];
-            content.read_at(offset, data).map_err(unreadable)?;
-            Some(&*data)
-        };
-        check_piece(entry.bytes, offset, length, data, known.as_mut(), &mut merger)?;
-        each(offset, data).map_err(ReadFault::Ended)?;
-        offset += length;
-    }
-    if merger.finish(true) != Some(entry.root.0) {
-        return Err(ReadFault::Damage(
-            0..entry.bytes,
-            "its content does not match its root hash, and its leaf hashes are lost".into(),
-        ));
-    }
-    Ok(())
-}
-
-fn check_piece(
-    disk_bytes: u64,
-    offset: u64,
-    length: u64,
-    data: Option<&[u8]>,
-    mut known: Option<&mut Hashes>,
-    merger: &mut Merger,
-) -> Result<(), ReadFault> {
-    let mut at = 0;
-    while at < length {
-        let now = LEAF_BYTES.min(length - at);
-        let hash: Hash = match data {
-            Some(data) => tree::data_hash(disk_bytes, offset + at, &data[at as usize..(at + now) as usize]),
-            None => tree::zero_hash(disk_bytes, offset + at, now),
-        };
-        if let Some(known) = known.as_deref_mut() {
-            let wanted = known.next_hash().map_err(ReadFault::Ended)?;
-            if wanted != Some(hash) {
-                let why = "its bytes do not match the hash from when the point was made";
-                return Err(ReadFault::Damage(offset + at..offset + at + now, why.to_owned()));
-            }
-        }
-        merger.push(hash);
-        at += now;
-    }
-    Ok(())
-}
+type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
 
 /// Writes the leaves of `data` that are not zero; returns how many bytes that were.
 fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {
     let mut written = 0;
     for (at, leaf) in data.chunks(LEAF_BYTES as usize).enumerate() {
-        if leaf.iter().any(|byte| *byte != 0) {
+        if !tree::is_zero(leaf) {
             durable::step("write export")?;
             image.write_all_at(leaf, offset + at as u64 * LEAF_BYTES)?;
             written += leaf.len() as u64;

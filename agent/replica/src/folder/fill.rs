@@ -15,32 +15,16 @@ use landfall_proto::{Code, Refusal};
 
 use super::base::Base;
 use super::chain::{self, PointDisk};
+use super::layout::{Layout, Pulse};
 use super::manifest::DiskEntry;
 use super::store::{Epochs, Filling, ReplicaStore};
+use crate::image::digest::Change;
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::index::{HashIndex, IndexWriter};
-use crate::image::scan::{Baseline, scan};
-use crate::image::source::{Readable, Run};
-use crate::image::tree::{BLOCK_BYTES, Hash};
-
-/// A disk of zeroes.
-struct Zeroes(u64);
-
-impl Readable for Zeroes {
-    fn bytes(&self) -> u64 {
-        self.0
-    }
-
-    fn run_at(&self, _offset: u64, max: u64) -> Result<Run, Refusal> {
-        Ok(Run { hole: true, length: max })
-    }
-
-    fn read_at(&self, _offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        buffer.fill(0);
-        Ok(())
-    }
-}
+use crate::image::scan::{Baseline, ExtentSink, scan};
+use crate::image::source::Readable;
+use crate::image::tree::Hash;
 
 /// A clock that stands still: how long making an index takes is nobody's decision here.
 #[derive(Debug)]
@@ -102,7 +86,12 @@ impl ReplicaStore {
         if self.present(target).is_none() && !self.manifest.points.is_empty() {
             return Ok(Vec::new());
         }
-        self.content_index(target)?.node_hashes(u64::from(node_bytes), first, count)
+        let (index, node_bytes) = (self.content_index(target)?, u64::from(node_bytes));
+        // A sender whose disk has grown learns the old end by asking for what follows it.
+        if node_bytes > 0 && first == index.disk_bytes().div_ceil(node_bytes) {
+            return Ok(Vec::new());
+        }
+        index.node_hashes(node_bytes, first, count)
     }
 
     /// The index of the newest content of a disk, made anew where it is missing or does not describe it.
@@ -144,7 +133,7 @@ impl ReplicaStore {
             let _names = self.shared.opening();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root = make_index(&content, &layout.index(&entry.target))?;
+        let root = make_index(&layout, &entry.target, &content)?;
         self.trusted.insert(entry.target.clone());
         if root != entry.root && !self.manifest.doubted {
             self.manifest.doubted = true;
@@ -172,17 +161,13 @@ impl ReplicaStore {
     pub(super) fn filling_of(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
         if !self.filling.contains_key(&disk.target) {
             let (path, index_path) = (self.layout().filling(&disk.target), self.layout().index(&disk.target));
-            let base = if path.exists() {
+            match path.exists() {
                 // A crash right before it became a point left it read-only.
-                durable::set_read_only(&path, false)?;
-                let base = Base::open(&path, disk.bytes)?;
-                make_index(&base, &index_path)?;
-                base
-            } else {
-                chain::create_base(&path, disk.bytes)?;
-                make_index(&Zeroes(disk.bytes), &index_path)?;
-                Base::open(&path, disk.bytes)?
-            };
+                true => durable::set_read_only(&path, false)?,
+                false => chain::create_base(&path, disk.bytes)?,
+            }
+            let base = Base::open(&path, disk.bytes)?;
+            make_index(self.layout(), &disk.target, &base)?;
             let index = HashIndex::open_writable(&index_path)?
                 .ok_or_else(|| fault("read", &index_path, &io::Error::other("it is damaged")))?;
             self.trusted.insert(disk.target.clone());
@@ -225,26 +210,33 @@ pub(super) fn fill_one(filling: &mut Filling, disk_bytes: u64, extent: &Extent) 
         filling.index.set_root(None)?;
     }
     filling.base.apply(extent)?;
-    patch(&mut filling.index, disk_bytes, extent)
+    patch(&mut filling.index, &Change::of(extent, disk_bytes))
 }
 
-/// Blocks whose hashes are made at once: 512 KiB of them in memory.
-const PATCH_BLOCKS: u64 = 16_384;
-
-/// Brings an index to the content that a checked extent has.
-pub(super) fn patch(index: &mut HashIndex, disk_bytes: u64, extent: &Extent) -> Result<(), Refusal> {
-    let (mut block, end) = extent::block_range(extent);
-    while block < end {
-        let until = end.min(block + PATCH_BLOCKS);
-        let hashes: Vec<Hash> = (block..until).map(|block| extent::block_hash(extent, disk_bytes, block)).collect();
-        index.patch(block, &hashes)?;
-        block = until;
+/// Brings an index to the content that a change makes.
+pub(super) fn patch(index: &mut HashIndex, change: &Change) -> Result<(), Refusal> {
+    match change.hashes.is_empty() {
+        true => index.zero(change.blocks.clone()),
+        false => index.patch(change.blocks.start, &change.hashes),
     }
-    Ok(())
 }
 
-/// Makes the index of `content` at `path`, and returns its root.
-pub(super) fn make_index(content: &dyn Readable, path: &std::path::Path) -> Result<Root, Refusal> {
-    let writer = IndexWriter::create(path, content.bytes(), BLOCK_BYTES)?;
-    scan(content, 0, Baseline::None, writer, &NoClock, &mut |_| Ok(())).map(|report| report.root)
+/// Shows that a pass goes on, and takes no extents.
+struct Beating<'a>(&'a Pulse);
+
+impl ExtentSink for Beating<'_> {
+    fn extent(&mut self, _extent: Extent) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn progress(&mut self, _offset: u64) -> Result<(), Refusal> {
+        self.0.beat();
+        Ok(())
+    }
+}
+
+/// Makes the index of disk `target` from `content`, and returns its root.
+pub(super) fn make_index(layout: &Layout, target: &DiskTarget, content: &dyn Readable) -> Result<Root, Refusal> {
+    let writer = IndexWriter::create_thin(&layout.index(target), content.bytes())?;
+    scan(content, 0, Baseline::None, writer, &NoClock, &mut Beating(&layout.pulse)).map(|report| report.root)
 }

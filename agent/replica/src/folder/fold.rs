@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use landfall_proto::{Class, Refusal};
 
-use super::chain::{self, COPY_BYTES, Overlay, OwnClusters};
+use super::chain::{self, Overlay, OwnClusters, Stretch};
 use super::folding;
 use super::layout::Layout;
 use super::manifest::{POINTS_MAX, PointEntry};
@@ -108,7 +108,7 @@ pub(super) fn write_folded(
     let view = Layers::open(&layout.path(&layers[0]))?;
     let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
     let overlay = Overlay::create(layout, &layers[0], below, view.bytes())?;
-    let (mut at, mut buffer) = (0, vec![0; COPY_BYTES as usize]);
+    let mut at = 0;
     while at < view.bytes() {
         if let Some(patch) = patch.filter(|patch| patch.offset == at) {
             overlay.write(at, &patch.data)?;
@@ -121,16 +121,11 @@ pub(super) fn write_folded(
             let (own, end) = layer.run_at(at)?;
             (found, until) = (found | own, until.min(end));
         }
-        while found && at < until {
-            let run = view.run_at(at, (until - at).min(COPY_BYTES))?;
-            if run.hole {
-                overlay.zero(at, run.length)?;
-            } else {
-                let data = &mut buffer[..run.length as usize];
-                view.read_at(at, data)?;
-                overlay.write(at, data)?;
-            }
-            at += run.length;
+        if found {
+            chain::copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
+                Stretch::Data(data) => overlay.write(at, data),
+                Stretch::Zeroes(length) => overlay.zero(at, length),
+            })?;
         }
         at = until.max(at);
     }

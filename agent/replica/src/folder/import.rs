@@ -26,6 +26,7 @@ use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+use super::alike::Parts;
 use super::branch::{branches_in, kept_name};
 use super::chain;
 use super::check::Checked;
@@ -67,8 +68,8 @@ pub struct Import {
     received: u64,
     /// Files of earlier listings that are here whole and stand in this one.
     pub(super) kept: BTreeSet<String>,
-    /// Of files of this pass, which pieces were taken over from what is here.
-    pub(super) alike: BTreeMap<String, Vec<bool>>,
+    /// The files of this pass of which only parts are asked for.
+    pub(super) alike: BTreeMap<String, Parts>,
     checked: Checked,
 }
 

@@ -3,16 +3,16 @@
 //! The order is: the log gets the name that says "being applied"; each changed disk gets its overlay (or first base),
 //! complete before it has its name, several disks at once; the folder is synced; the manifest lists the point; the
 //! index is brought up to it; the log is removed; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
-//! through the same steps again: each finds out by itself whether it was done.
+//! through the same steps again: each finds out by itself whether it was done. If nobody needs the point before, its
+//! bases are overwritten instead ([`rewrite`](super::rewrite)).
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::id::DiskTarget;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::data::{ChangeSet, Extent};
-use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
@@ -23,7 +23,8 @@ use super::fill::{Present, patch};
 use super::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use super::manifest::{DiskEntry, PointEntry};
 use super::store::{Filling, ReplicaStore};
-use crate::image::change_set::{self, ChangeSetReader};
+use crate::image::change_set::ChangeSetReader;
+use crate::image::digest::Digest;
 use crate::image::durable;
 use crate::image::index::HashIndex;
 use crate::image::tree::LEAF_BYTES;
@@ -70,12 +71,19 @@ impl ReplicaStore {
         let Some(set) = self.applying.clone() else {
             return Err(Refusal::new(Class::Refused, "nothing_staged", "no commit has started"));
         };
+        let digest = match self.digest.take() {
+            Some(digest) => digest,
+            None => self.digest_of(&set, APPLYING, ChangeSetReader::open_sealed)?,
+        };
+        let before = self.manifest.points.iter().rfind(|point| point.sequence < set.tip.sequence).cloned();
         if self.manifest.newest().is_none_or(|point| point.sequence < set.tip.sequence) {
             self.follow_names(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
-            self.list_point(&set)?;
+            self.begin_rewrite(&set, &digest)?;
+            self.list_point(&set, &digest)?;
         }
-        for (disk, _) in set.disks.iter().enumerate() {
-            self.advance_index(&set, disk)?;
+        self.end_rewrite()?;
+        for disk in 0..set.disks.len() {
+            self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         let layout = self.layout().clone();
         durable::remove(&layout.path(APPLYING))?;
@@ -87,13 +95,13 @@ impl ReplicaStore {
         }
     }
 
-    fn list_point(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
-        let disks = self.land_disks(set)?;
+    fn list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
+        let disks = self.land_disks(set, digest)?;
         durable::sync_folder(self.layout().folder())?;
         let changed = match self.manifest.points.is_empty() {
             // The first content came before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
-            false => change_set::counts(&self.layout().path(APPLYING))?.bytes,
+            false => digest.counts.bytes,
         };
         let entry = PointEntry {
             sequence: set.tip.sequence,
@@ -107,6 +115,9 @@ impl ReplicaStore {
         let before = self.manifest.clone();
         self.manifest.points.push(entry);
         self.unlist_heads();
+        if self.rewriting {
+            self.manifest.points.retain(|point| point.sequence == set.tip.sequence);
+        }
         self.manifest.filling.clear();
         self.manifest.doubted = false;
         self.manifest.elsewhere.retain(|point| point.sequence != set.tip.sequence);
@@ -121,16 +132,16 @@ impl ReplicaStore {
 
     /// Gives each disk the file that shows it at the new point, as many at once as [`ReplicaStore::set_disks_at_once`]
     /// allows.
-    fn land_disks(&mut self, set: &ChangeSet) -> Result<Vec<DiskEntry>, Refusal> {
-        let prepared = (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk)).collect::<Result<Vec<_>, _>>()?;
+    fn land_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
+        let prepared =
+            (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
         let (layout, filling) = (self.layout(), &self.filling);
-        let log = layout.path(APPLYING);
-        at_once(self.disks_at_once, &prepared, |landing| landing.write(layout, &log, filling))?;
+        at_once(self.disks_at_once, &prepared, |landing| landing.write(layout, digest, filling))?;
         Ok(prepared.into_iter().map(|landing| landing.entry).collect())
     }
 
     /// Says what a disk's file will be and makes its leaves; the file itself is written by [`Landing::write`].
-    fn prepare_disk(&mut self, set: &ChangeSet, disk: usize) -> Result<Landing, Refusal> {
+    fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Landing, Refusal> {
         let (spec, root) = &set.disks[disk];
         let present = self.present(&spec.target);
         if let Some(Present::Point(entry)) = &present
@@ -141,10 +152,11 @@ impl ReplicaStore {
             return Ok(Landing { disk, entry: entry.clone(), onto: Onto::Nothing });
         }
         let file = point_name(&spec.target, set.tip.sequence);
-        let leaves = self.landed_leaves(set, disk)?;
+        let leaves = self.landed_leaves(set, disk, digest)?;
         // A file has its name only once it is complete.
         let onto = match present {
             _ if self.layout().path(&file).exists() => Onto::Nothing,
+            Some(Present::Point(entry)) if self.rewriting => Onto::OldBase { name: entry.file },
             Some(Present::Point(entry)) => Onto::Overlay { backing: entry.file },
             _ => {
                 self.filling_of(spec)?;
@@ -155,7 +167,7 @@ impl ReplicaStore {
         Ok(Landing { disk, entry, onto })
     }
 
-    fn landed_leaves(&mut self, set: &ChangeSet, disk: usize) -> Result<String, Refusal> {
+    fn landed_leaves(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
         let (spec, root) = &set.disks[disk];
         let name = leaves_name(&spec.target, set.tip.sequence);
         let describes = |index: &HashIndex| index.root() == Some(*root) && index.node_bytes() == LEAF_BYTES;
@@ -168,16 +180,22 @@ impl ReplicaStore {
         {
             return Ok(entry.leaves);
         }
-        if self.leaves_after(set, disk, APPLYING)? == *root {
+        if self.leaves_after(set, disk, digest)? == *root {
             return Ok(name);
         }
         let message = format!("disk {} cannot be brought to point {}", spec.target, set.tip.sequence);
         Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).remedy("restore the replica from another copy"))
     }
 
-    /// Brings the index of a disk to the new point. One that cannot be known to be right is removed: it is made anew
-    /// when it is needed.
-    fn advance_index(&mut self, set: &ChangeSet, disk: usize) -> Result<(), Refusal> {
+    /// Brings the index of a disk from the point `before` to the new one. One that is not right then is removed: it is
+    /// made anew when it is needed.
+    fn advance_index(
+        &mut self,
+        set: &ChangeSet,
+        disk: usize,
+        digest: &Digest,
+        before: Option<&PointEntry>,
+    ) -> Result<(), Refusal> {
         let (spec, root) = &set.disks[disk];
         let path = self.layout().index(&spec.target);
         let filled = self.filling.remove(&spec.target).is_some();
@@ -185,28 +203,27 @@ impl ReplicaStore {
         if index.root() == Some(*root) && index.disk_bytes() == spec.bytes {
             return Ok(());
         }
-        let before = self.root_before(set, spec);
-        let known = filled || self.trusted.contains(&spec.target) || (before.is_some() && index.root() == before);
-        if !known {
+        let before =
+            before.and_then(|before| before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?)));
+        let is_trusted = self.trusted.remove(&spec.target);
+        let is_known = filled || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
+        if index.disk_bytes() > spec.bytes {
             return durable::remove(&path);
         }
-        if index.disk_bytes() != spec.bytes {
+        if index.disk_bytes() < spec.bytes {
             index.grow(spec.bytes)?;
         }
-        let patched = each_extent(&self.layout().path(APPLYING), disk, |extent| patch(&mut index, spec.bytes, extent))
-            .and_then(|()| index.set_root(Some(*root)))
-            .and_then(|()| index.sync());
-        if patched.is_err() {
-            self.trusted.remove(&spec.target);
+        digest.changes(disk).try_for_each(|change| patch(&mut index, &change?))?;
+        // After a crash the point before may be gone. Reading the index costs a 128th of reading the disk.
+        if !is_known && index.compute_root()? != Some(*root) {
+            return durable::remove(&path);
         }
-        patched
-    }
-
-    /// The root that a disk had at the point before the one that `set` made.
-    fn root_before(&self, set: &ChangeSet, spec: &DiskSpec) -> Option<Root> {
-        let before = self.manifest.points.iter().rev().find(|point| point.sequence < set.tip.sequence)?;
-        let entry = before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?));
-        entry.map(|entry| entry.root)
+        // The hashes first: a power cut must not leave the new root over old hashes.
+        index.sync()?;
+        index.set_root(Some(*root))?;
+        index.sync()?;
+        self.trusted.extend(is_trusted.then(|| spec.target.clone()));
+        Ok(())
     }
 }
 
@@ -228,31 +245,44 @@ enum Onto {
         /// The file of the point before.
         backing: String,
     },
+    /// The base of the point before, which nobody needs any more.
+    OldBase {
+        /// Its file.
+        name: String,
+    },
     /// Its first content, which becomes the base of its chain.
     Base,
 }
 
 impl Landing {
     /// Writes the file: complete and synced before it has its name. The folder is for the caller to sync.
-    fn write(&self, layout: &Layout, log: &Path, filling: &BTreeMap<DiskTarget, Filling>) -> Result<(), Refusal> {
+    fn write(&self, layout: &Layout, digest: &Digest, filling: &BTreeMap<DiskTarget, Filling>) -> Result<(), Refusal> {
         let DiskEntry { target, bytes, file, .. } = &self.entry;
+        let apply = |write: &dyn Fn(&Extent) -> Result<(), Refusal>| {
+            digest.each_extent(&layout.path(APPLYING), self.disk, |extent| write(extent).map(|()| layout.pulse.beat()))
+        };
+        let onto_base = |base: &Base, path: &Path| {
+            apply(&|extent| base.apply(extent))?;
+            base.sync()?;
+            durable::set_read_only(path, true)?;
+            durable::rename(path, &layout.path(file))
+        };
         match &self.onto {
             Onto::Nothing => Ok(()),
             Onto::Overlay { backing } => {
                 let overlay = Overlay::create(layout, file, backing, *bytes)?;
-                each_extent(log, self.disk, |extent| overlay.apply(extent))?;
+                apply(&|extent| overlay.apply(extent))?;
                 overlay.finish()
             }
-            Onto::Base => {
-                let Some(Filling { base, .. }) = filling.get(target) else {
-                    return Err(Refusal::not_found("disk", target.as_str()));
-                };
-                each_extent(log, self.disk, |extent| base.apply(extent))?;
-                base.sync()?;
-                let path = layout.filling(target);
-                durable::set_read_only(&path, true)?;
-                durable::rename(&path, &layout.path(file))
+            Onto::OldBase { name } => {
+                let path = layout.path(name);
+                durable::set_read_only(&path, false)?;
+                onto_base(&Base::open(&path, *bytes)?, &path)
             }
+            Onto::Base => match filling.get(target) {
+                Some(Filling { base, .. }) => onto_base(base, &layout.filling(target)),
+                None => Err(Refusal::not_found("disk", target.as_str())),
+            },
         }
     }
 }
@@ -283,17 +313,6 @@ fn at_once<T: Sync>(limit: usize, items: &[T], work: impl Fn(&T) -> Result<(), R
         Some((_, refusal)) => Err(refusal),
         None => Ok(()),
     }
-}
-
-/// Calls `each` with the extents of one disk, in order.
-fn each_extent(log: &Path, disk: usize, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
-    let (mut reader, number) = (ChangeSetReader::open_sealed(log)?, disk as u16);
-    let mut next = reader.first_of(number)?;
-    while let Some(extent) = next.filter(|extent| extent.disk == number) {
-        each(&extent)?;
-        next = reader.next_extent()?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

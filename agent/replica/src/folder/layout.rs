@@ -1,6 +1,8 @@
 //! The names of the files in a replica's folder.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use landfall_proto::id::DiskTarget;
 
@@ -15,6 +17,8 @@ pub const LOCK: &str = "lock";
 pub const STAGED: &str = "staged.log";
 /// A change set that is being applied.
 pub const APPLYING: &str = "applying.log";
+/// While this empty file is beside [`APPLYING`], the listed point's bases are being overwritten.
+pub const REWRITING: &str = "rewriting";
 /// What is known of the files, beside what they say.
 pub const PROOFS: &str = "proofs";
 /// How far all files are read back.
@@ -22,16 +26,34 @@ pub const SWEEP: &str = "sweep";
 /// Every log whose change set may have been acknowledged once it is there whole.
 pub const LOGS: [&str; 2] = [STAGED, APPLYING];
 
+/// Counts steps of long work, so that another thread can tell a busy folder from one that hangs. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Pulse(Arc<AtomicU64>);
+
+impl Pulse {
+    /// Counts a step.
+    pub fn beat(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The steps so far.
+    pub fn beats(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// A replica's folder.
 #[derive(Clone, Debug)]
 pub struct Layout {
     folder: PathBuf,
+    /// The work on it.
+    pub(super) pulse: Pulse,
 }
 
 impl Layout {
     /// The folder at `folder`.
     pub fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned() }
+        Self { folder: folder.to_owned(), pulse: Pulse::default() }
     }
 
     /// The folder itself.

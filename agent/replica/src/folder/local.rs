@@ -18,7 +18,7 @@ use super::store::{Epochs, ReplicaStore};
 use crate::image::index::{HashIndex, IndexWriter};
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
-use crate::image::tree::{self, BLOCK_BYTES, content_root_of};
+use crate::image::tree::{self, content_root_of};
 
 /// A disk and where its content is read.
 pub type Local<'a> = (DiskSpec, &'a dyn Readable);
@@ -113,7 +113,7 @@ impl ReplicaStore {
 
     /// An index that nobody keeps: a pass over a disk writes one.
     fn scratch(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
-        IndexWriter::create(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes, BLOCK_BYTES)
+        IndexWriter::create_thin(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes)
     }
 
     /// Makes a point of the disks of a VM that is off here, numbered `sequence` or one more than the newest. Where the

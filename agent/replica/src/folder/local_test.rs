@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed};
+use crate::image::BLOCK_BYTES;
 use crate::image::durable::faults;
 use crate::image::test_disk::MemoryDisk;
 use landfall_kit::content::StepClock;

@@ -31,7 +31,8 @@ struct Case {
     stays: bool,
 }
 
-const CASES: [Case; 5] = [
+const CASES: [Case; 6] = [
+    Case { name: "the only point, overwritten", keep: 0, before: &[true], stays: false },
     Case { name: "first content", keep: 1, before: &[], stays: true },
     Case { name: "a point on a point, the oldest merged", keep: 1, before: &[true, true], stays: true },
     Case { name: "a head on a head, four folded", keep: 2, before: &[true, false, false, false, false], stays: false },
@@ -216,7 +217,7 @@ fn every_step_fails_and_every_listed_point_restores() {
         names.len(),
         CASES.len()
     );
-    for name in ["write overlay", "write base", "sync folder", "rename manifest"] {
+    for name in ["write overlay", "write base", "sync folder", "rename manifest", "create rewriting"] {
         assert!(names.contains(name), "no step is called {name}: {names:?}");
     }
 }

@@ -16,6 +16,7 @@
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)
 //!   staged.log                      a change set that is being staged or is staged
 //!   applying.log                    one that is being applied
+//!   rewriting                       says that it is applied to the bases themselves
 //! ```
 //!
 //! A change set goes through [`ReplicaStore::begin`], [`append`](ReplicaStore::append) and
@@ -46,11 +47,14 @@ pub mod leftover;
 pub mod local;
 pub mod manifest;
 mod moved;
+mod opening;
 pub mod pins;
 pub mod proofs;
+mod read_back;
 mod rehash;
 pub mod repair;
 pub mod retention;
+mod rewrite;
 pub mod run;
 pub mod stage;
 pub mod store;
@@ -79,11 +83,15 @@ mod moved_test;
 #[cfg(test)]
 mod rehash_test;
 #[cfg(test)]
+mod rewrite_test;
+#[cfg(test)]
 mod run_test;
 #[cfg(test)]
 mod session_test;
 #[cfg(test)]
 mod test_primary;
+#[cfg(test)]
+mod thin_test;
 #[cfg(test)]
 mod verify_test;
 

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
+use landfall_proto::level::Level;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{FlockOperation, flock};
 
-use super::layout::{LOCK, Layout};
+use super::layout::{LOCK, Layout, Pulse};
 use crate::image::durable::fault;
 
 /// The lock of the one process that has a replica open; the kernel ends it with the process.
@@ -53,6 +54,16 @@ impl Drop for FolderLock {
 pub trait Wants: std::fmt::Debug + Send + Sync {
     /// Whether the point `sequence` has to stay listed.
     fn wants(&self, sequence: u64) -> bool;
+
+    /// The level that every program speaks which may come to read the files.
+    fn level(&self) -> Level {
+        Level::OWN
+    }
+
+    /// Where the progress of long work is wanted.
+    fn pulse(&self) -> Pulse {
+        Pulse::default()
+    }
 }
 
 /// Nobody wants anything.
@@ -85,7 +96,8 @@ struct Held {
 }
 
 impl Shared {
-    pub(super) fn new(layout: Layout, wants: Arc<dyn Wants>) -> Arc<Self> {
+    pub(super) fn new(mut layout: Layout, wants: Arc<dyn Wants>) -> Arc<Self> {
+        layout.pulse = wants.pulse();
         Arc::new(Self { layout, wants, held: Mutex::default(), names: RwLock::default() })
     }
 
@@ -108,6 +120,11 @@ impl Shared {
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
         let read = self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored);
         read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
+    }
+
+    /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.
+    pub(super) fn has_new_forms(&self) -> bool {
+        self.wants.level() >= Level(4)
     }
 
     pub(super) fn has_pins(&self) -> bool {

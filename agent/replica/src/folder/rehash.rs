@@ -3,24 +3,25 @@
 //! The block hashes of the newest content and those of the changed blocks give the leaves of the new point, and these
 //! its root. Leaves that no change touches are taken from the newest point's. They are written over those of an earlier
 //! point ([`LeafWriter`]), so that the cost is that of the changes since then, and reading 8 KiB for each GiB of disk.
-//! Blocks on disk IO.
+//! [`UNKNOWN`] stands for zeroes here, whose hashes are computed only beside data. Blocks on disk IO.
 
 use std::ops::Range;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
-use landfall_proto::message::data::{ChangeSet, Extent};
+use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::DiskSpec;
 
-use super::export::sound_leaves;
 use super::fill::Present;
 use super::layout::{leaves_name, spare_name};
+use super::read_back::sound_leaves;
 use super::store::ReplicaStore;
-use crate::image::change_set::ChangeSetReader;
-use crate::image::extent;
-use crate::image::index::HashIndex;
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES, PageHashes};
+use crate::image::digest::{Change, Digest};
+use crate::image::index::{HashIndex, UNKNOWN, is_unknown};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES, PageHashes, merge_page};
+use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use crate::image::zeroes;
 
 /// Blocks in a leaf.
 const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
@@ -29,12 +30,11 @@ const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
 pub(super) const REFRESH_EVERY: u64 = 251;
 
 impl ReplicaStore {
-    /// Writes the leaf hashes that a disk has after the change set in the log `log`, and returns its root. A disk that
-    /// the set does not change keeps the leaves it has.
-    pub(super) fn leaves_after(&mut self, set: &ChangeSet, disk: usize, log: &str) -> Result<Root, Refusal> {
+    /// Writes the leaf hashes that a disk has after a change set, and returns its root. A disk that the set does not
+    /// change keeps the leaves it has.
+    pub(super) fn leaves_after(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
         let (spec, _) = &set.disks[disk];
-        let number = disk as u16;
-        let mut changes = Changes::open(&self.layout().path(log), number)?;
+        let mut changes = Changes::of(digest.changes(disk))?;
         if let Some(Present::Point(entry)) = self.present(&spec.target)
             && entry.bytes == spec.bytes
             && changes.next.is_none()
@@ -45,18 +45,27 @@ impl ReplicaStore {
         let index = self.content_index(&spec.target)?;
         let mut old = OldHashes::new(&index, self.old_leaves(spec)?, spec.bytes);
         let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
-        let mut writer = LeafWriter::create(&path, spec.bytes, &self.layout().path(&spare_name(&spec.target)))?;
+        // A node that has just started may not know the level yet.
+        let thin = self.shared.has_new_forms() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
+        let mut writer = LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_name(&spec.target)))?;
         let count = tree::node_count(spec.bytes, LEAF_BYTES);
         for page in 0..count.div_ceil(PAGE_LEAVES) {
             let leaves = page * PAGE_LEAVES..count.min((page + 1) * PAGE_LEAVES);
             let before = old.pages.as_mut().and_then(Iterator::next);
             let is_due =
                 changes.touches(leaves.end * LEAF_BLOCKS) || page % REFRESH_EVERY == set.tip.sequence % REFRESH_EVERY;
-            if is_due || !before.is_some_and(|hash| writer.skip_if_same(hash)) {
+            if !is_due && before.is_some_and(|hash| writer.skip_if_same(hash)) {
+                continue;
+            }
+            let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
+            if changes.zeroes(&blocks)? || (!changes.touches(blocks.end) && old.is_zero(&leaves)?) {
+                writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()])?;
+            } else {
                 let mut known = old.leaves(&leaves, before)?.into_iter();
                 let hashes = leaves.map(|leaf| changes.leaf(leaf, known.next(), &old));
-                writer.write(&hashes.collect::<Result<Vec<_>, _>>()?)?;
+                writer.write(&mut hashes.collect::<Result<Vec<_>, _>>()?)?;
             }
+            self.layout().pulse.beat();
         }
         writer.finish()
     }
@@ -75,23 +84,30 @@ impl ReplicaStore {
     }
 }
 
-/// The changed blocks of one disk, in order, read from a log.
-struct Changes {
-    reader: ChangeSetReader,
-    disk: u16,
-    next: Option<Extent>,
+/// The changed blocks of one disk, in order.
+struct Changes<I> {
+    left: I,
+    next: Option<Change>,
 }
 
-impl Changes {
-    fn open(path: &std::path::Path, disk: u16) -> Result<Self, Refusal> {
-        let mut reader = ChangeSetReader::open(path)?;
-        let next = reader.first_of(disk)?.filter(|extent| extent.disk == disk);
-        Ok(Self { reader, disk, next })
+impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
+    fn of(mut left: I) -> Result<Self, Refusal> {
+        Ok(Self { next: left.next().transpose()?, left })
     }
 
     /// Whether a block before `end` changed, of those not asked for yet.
     fn touches(&self, end: u64) -> bool {
-        self.next.as_ref().is_some_and(|extent| extent::block_range(extent).0 < end)
+        self.next.as_ref().is_some_and(|change| change.blocks.start < end)
+    }
+
+    /// Whether one change makes all of `blocks` zeroes; then they count as asked for.
+    fn zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
+        let covers = |change: &Change| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
+        let zeroes = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
+        if zeroes {
+            self.block(blocks.end - 1)?;
+        }
+        Ok(zeroes)
     }
 
     /// The new hash of `leaf`, whose old one may be `known`. Leaves are asked for in order.
@@ -101,35 +117,28 @@ impl Changes {
         if let Some(hash) = known.filter(|_| !self.touches(end)) {
             return Ok(hash);
         }
+        let mut hashes = old.blocks(first, end)?;
+        for (block, hash) in (first..).zip(&mut hashes) {
+            *hash = self.block(block)?.unwrap_or(*hash);
+        }
+        if is_unknown(&hashes) {
+            return Ok(UNKNOWN);
+        }
         let mut merger = Merger::default();
-        for (block, before) in (first..end).zip(old.blocks(first, end)?) {
-            merger.push(self.block(block, old.bytes)?.unwrap_or(before));
+        for (block, hash) in (first..).zip(hashes) {
+            merger.push(if hash == UNKNOWN { zeroes::node(old.bytes, BLOCK_BYTES, block) } else { hash });
         }
         Ok(merger.finish(old.bytes <= LEAF_BYTES).unwrap_or_default())
     }
 
     /// The new hash of `block`, where it changed. Blocks are asked for in order.
-    fn block(&mut self, block: u64, disk_bytes: u64) -> Result<Option<Hash>, Refusal> {
-        loop {
-            let Some(extent) = &self.next else { return Ok(None) };
-            let (first, end) = extent::block_range(extent);
-            if block < first {
-                return Ok(None);
-            }
-            if block < end {
-                let hash = extent::block_hash(extent, disk_bytes, block);
-                if block + 1 == end {
-                    self.advance()?;
-                }
-                return Ok(Some(hash));
-            }
-            self.advance()?;
+    fn block(&mut self, block: u64) -> Result<Option<Hash>, Refusal> {
+        let Some(change) = self.next.as_ref().filter(|change| change.blocks.contains(&block)) else { return Ok(None) };
+        let hash = change.hash(block);
+        if block + 1 == change.blocks.end {
+            self.next = self.left.next().transpose()?;
         }
-    }
-
-    fn advance(&mut self) -> Result<(), Refusal> {
-        self.next = self.reader.next_extent()?.filter(|extent| extent.disk == self.disk);
-        Ok(())
+        Ok(Some(hash))
     }
 }
 
@@ -142,6 +151,8 @@ struct OldHashes<'a> {
     /// Whole leaves and whole blocks that mean the same in the new disk.
     whole_leaves: u64,
     whole_blocks: u64,
+    /// The regions from the last question up to this one were zeroes.
+    zero_until: u64,
 }
 
 impl<'a> OldHashes<'a> {
@@ -161,23 +172,31 @@ impl<'a> OldHashes<'a> {
                 (false, false) => old / LEAF_BYTES,
             },
             whole_blocks: if same { index.count() } else { old / BLOCK_BYTES },
+            zero_until: 0,
         }
+    }
+
+    /// Whether a page was all zeroes, as far as that is quickly known. Pages are asked for in order.
+    fn is_zero(&mut self, page: &Range<u64>) -> Result<bool, Refusal> {
+        let (first, end) = (page.start * LEAF_BYTES / REGION_BYTES, (page.end * LEAF_BYTES).div_ceil(REGION_BYTES));
+        if self.zero_until < end {
+            self.zero_until = first + self.index.zero_regions(first)?;
+        }
+        Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.whole_blocks)
     }
 
     /// The leaves of a page whose hash is `hash`: as many from its beginning as can be relied on.
     fn leaves(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
         let Some(leaves) = &self.leaves else { return Ok(Vec::new()) };
-        let found = leaves.read(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;
-        Ok(if self.pages.is_none() || hash == Some(tree::merged(&found)) { found } else { Vec::new() })
+        let mut found = leaves.stored(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;
+        let mut merger = Merger::default();
+        merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut found, true);
+        Ok(if self.pages.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
     }
 
     fn blocks(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {
-        let known = end.min(self.whole_blocks);
-        let mut hashes = if first < known { self.index.read(first, known - first)? } else { Vec::new() };
-        for block in first.max(known)..end {
-            let length = tree::node_length(self.bytes, BLOCK_BYTES, block);
-            hashes.push(tree::zero_hash(self.bytes, block * BLOCK_BYTES, length));
-        }
+        let mut hashes = self.index.stored(first, end.min(self.whole_blocks).saturating_sub(first))?;
+        hashes.resize((end - first) as usize, UNKNOWN);
         Ok(hashes)
     }
 }

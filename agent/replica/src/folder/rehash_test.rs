@@ -50,7 +50,7 @@ impl Replica {
 
     fn is_sound(&self) -> bool {
         let mut disks = self.store.manifest().points.iter().flat_map(|point| &point.disks);
-        disks.all(|disk| export::sound_leaves(self.store.layout(), disk).is_some())
+        disks.all(|disk| read_back::sound_leaves(self.store.layout(), disk).is_some())
     }
 
     fn newest(&self) -> PathBuf {

@@ -15,10 +15,11 @@ use landfall_proto::refusal::Class;
 
 use super::base::Base;
 use super::chain::{self, Overlay, OwnClusters, PointDisk};
-use super::export::{PinnedPoint, sound_leaves};
+use super::export::PinnedPoint;
 use super::fold::{Patch, write_folded};
 use super::manifest::{DiskEntry, PointEntry};
 use super::proofs::Damage;
+use super::read_back::sound_leaves;
 use super::store::ReplicaStore;
 use super::verify::wrong;
 use crate::image::durable;

@@ -4,6 +4,8 @@
 //! log and folder are synced; what becomes of it then is the caller's word: [`ReplicaStore::commit`] or
 //! [`ReplicaStore::drop_staged`].
 
+use std::path::Path;
+
 use landfall_proto::message::data::{ChangeSet, Extent, Staged, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
@@ -14,7 +16,8 @@ use super::fill::Present;
 use super::layout::{Layout, STAGED};
 use super::manifest::Manifest;
 use super::store::{Epochs, ReplicaStore};
-use crate::image::change_set::{self, ChangeSetWriter};
+use crate::image::change_set::{self, ChangeSetReader, ChangeSetWriter};
+use crate::image::digest::{Digest, DigestWriter};
 use crate::image::durable;
 use crate::image::extent::{self, Order};
 use crate::image::tree;
@@ -39,6 +42,8 @@ pub enum Begun {
 pub(super) struct Staging {
     pub(super) set: ChangeSet,
     writer: ChangeSetWriter,
+    /// `None` unless this process has seen every extent.
+    digest: Option<DigestWriter>,
     order: Order,
     whole: bool,
 }
@@ -66,7 +71,7 @@ impl Staging {
             return Ok(None);
         };
         let (writer, found) = ChangeSetWriter::resume(&path, u64::MAX)?;
-        Ok(Some(Self { set, writer, order: found.order, whole: found.complete }))
+        Ok(Some(Self { set, writer, digest: None, order: found.order, whole: found.complete }))
     }
 }
 
@@ -84,6 +89,9 @@ impl ReplicaStore {
     /// part is dropped; one that is staged whole must be committed or dropped first.
     pub fn begin(&mut self, epochs: &Epochs, set: &ChangeSet) -> Result<Begun, Refusal> {
         self.check_session(epochs)?;
+        if self.rewriting && self.applying.is_some() {
+            self.commit()?;
+        }
         self.check_open()?;
         self.check_untouched()?;
         if self.applying.is_some() {
@@ -113,7 +121,8 @@ impl ReplicaStore {
                 writer.flush()?;
                 drop(writer);
                 let (writer, found) = ChangeSetWriter::resume(&path, set.resume_at)?;
-                self.staging = Some(Staging { set: set.clone(), writer, order: found.order, whole: false });
+                self.staging =
+                    Some(Staging { set: set.clone(), writer, digest: None, order: found.order, whole: false });
                 return Ok(Begun::Staging(set.resume_at));
             }
             _ => {}
@@ -123,7 +132,8 @@ impl ReplicaStore {
             return Err(refused(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
         let writer = ChangeSetWriter::create(&path, Some(set))?;
-        self.staging = Some(Staging { set: set.clone(), writer, order: Order::default(), whole: false });
+        let digest = Some(DigestWriter::create(&path)?);
+        self.staging = Some(Staging { set: set.clone(), writer, digest, order: Order::default(), whole: false });
         Ok(Begun::Staging(0))
     }
 
@@ -199,10 +209,13 @@ impl ReplicaStore {
             return extent::check(extent, &[]);
         };
         let mut sizes = vec![0; usize::from(extent.disk)];
-        sizes.push(disk.bytes);
+        let bytes = disk.bytes;
+        sizes.push(bytes);
         extent::check(extent, &sizes)?;
         staging.order.check(extent)?;
         let appended = staging.writer.append(extent);
+        let appended =
+            appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, bytes)));
         if appended.is_err() {
             // Half a record may be in the file: what is whole is found again, or nothing is kept.
             self.staging = None;
@@ -227,8 +240,12 @@ impl ReplicaStore {
         }
         staging.writer.flush()?;
         let set = staging.set.clone();
+        let digest = match staging.digest.take() {
+            Some(digest) => digest.finish()?,
+            None => self.digest_of(&set, STAGED, ChangeSetReader::open)?,
+        };
         for disk in 0..set.disks.len() {
-            self.verify_disk(&set, disk)?;
+            self.verify_disk(&set, disk, &digest)?;
             self.sync_filling(&set.disks[disk].0)?;
         }
         let staging = self.staging_mut()?;
@@ -238,7 +255,19 @@ impl ReplicaStore {
             return Err(refusal);
         }
         staging.whole = true;
+        self.digest = Some(digest);
         Ok(staged)
+    }
+
+    /// Computes the digest of `set` from the log with the name `log`.
+    pub(super) fn digest_of(
+        &self,
+        set: &ChangeSet,
+        log: &str,
+        open: fn(&Path) -> Result<ChangeSetReader, Refusal>,
+    ) -> Result<Digest, Refusal> {
+        let (path, sizes) = (self.layout().path(log), Vec::from_iter(set.disks.iter().map(|(disk, _)| disk.bytes)));
+        Digest::of(&path, open(&path)?, &sizes, &|| self.layout().pulse.beat())
     }
 
     /// Makes first content that was filled in durable; what a failed sync leaves is not kept.
@@ -254,9 +283,9 @@ impl ReplicaStore {
         synced
     }
 
-    fn verify_disk(&mut self, set: &ChangeSet, disk: usize) -> Result<(), Refusal> {
+    fn verify_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<(), Refusal> {
         let (spec, wanted) = &set.disks[disk];
-        if self.leaves_after(set, disk, STAGED)? == *wanted || planted::is(Bug::RootNotVerified) {
+        if self.leaves_after(set, disk, digest)? == *wanted || planted::is(Bug::RootNotVerified) {
             return Ok(());
         }
         // The index may be what is wrong: once, it is made anew from what is really there.
@@ -264,7 +293,7 @@ impl ReplicaStore {
             && !self.trusted.contains(&spec.target)
         {
             let root = self.rebuild_index(&entry)?;
-            if root == entry.root && self.leaves_after(set, disk, STAGED)? == *wanted {
+            if root == entry.root && self.leaves_after(set, disk, digest)? == *wanted {
                 return Ok(());
             }
         }
@@ -275,7 +304,7 @@ impl ReplicaStore {
 
     /// Drops what is staged; no error where nothing is.
     pub fn drop_staged(&mut self) -> Result<(), Refusal> {
-        self.staging = None;
+        (self.staging, self.digest) = (None, None);
         durable::remove(&self.layout().path(STAGED))
     }
 }

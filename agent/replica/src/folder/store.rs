@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,20 +10,24 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Staged, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::refusal::{Class, quoted};
+use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use super::base::Base;
 use super::branch::{self, Branches};
 use super::export::PinnedPoint;
-use super::layout::{APPLYING, FILES_MAX, LOGS, Layout, MANIFEST, is_point_name};
+use super::layout::{APPLYING, Layout, MANIFEST};
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry, RECOVERY_POINTS_MAX, SenderSeen};
+pub(super) use super::opening::list;
+use super::opening::load_manifest;
+pub use super::opening::{check_acknowledged, make_folder};
 use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
 use super::proofs::Proofs;
 use super::run::{self, Runs};
 use super::stage::Staging;
 use super::sweep::Sweep;
 use crate::image::change_set::ChangeSetReader;
+use crate::image::digest::Digest;
 use crate::image::durable::{self, fault};
 use crate::image::index::HashIndex;
 use crate::image::tree;
@@ -69,6 +72,10 @@ pub struct ReplicaStore {
     pub(super) staging: Option<Staging>,
     /// A change set whose commit has begun; nothing else is taken until it is complete.
     pub(super) applying: Option<ChangeSet>,
+    /// The digest of what is staged whole, if this process has staged it.
+    pub(super) digest: Option<Digest>,
+    /// Whether the listed point's bases may be overwritten in part.
+    pub(super) rewriting: bool,
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
     /// What disks were called at the newest point that have another name now.
     pub(super) moved: BTreeMap<DiskTarget, DiskTarget>,
@@ -113,6 +120,8 @@ impl ReplicaStore {
             manifest,
             staging: None,
             applying: None,
+            digest: None,
+            rewriting: false,
             filling: BTreeMap::new(),
             moved: BTreeMap::new(),
             trusted: BTreeSet::new(),
@@ -147,6 +156,7 @@ impl ReplicaStore {
         // Before anything is de-listed: a run may need what is too old for everything else.
         self.runs = run::find(&self.shared)?;
         self.branches = branch::find(&self.shared)?;
+        self.recover_rewrite()?;
         // Before anything is built upon what somebody may have changed meanwhile.
         if let Err(refusal) = self.check_untouched() {
             self.fault = Some(refusal);
@@ -340,6 +350,7 @@ impl ReplicaStore {
 
     /// Keeps a point from being de-listed, to read it: the newest, or the one with that sequence number.
     pub fn pin(&self, sequence: Option<u64>) -> Result<PinnedPoint, Refusal> {
+        self.check_whole()?;
         let entry = match sequence {
             Some(sequence) => self.manifest.point(sequence),
             None => self.manifest.newest(),
@@ -390,61 +401,4 @@ impl ReplicaStore {
         // A chain that cannot be followed takes no overlay: better said before anything is sent.
         self.check_depth().inspect_err(|refusal| self.suspect_files(refusal))
     }
-}
-
-/// Makes the folder of a replica where it is missing; until its store is opened a power cut may take it away again. The
-/// storage location that it lies in is never made: one that is missing is not mounted.
-pub fn make_folder(folder: &Path) -> Result<(), Refusal> {
-    match fs::create_dir(folder) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(fault("create", folder, &error)),
-        _ => Ok(()),
-    }
-}
-
-/// Refuses a folder that holds nothing that can have been acknowledged, though something was: its file system is not
-/// mounted, or it was removed, and an empty replica in its place would cost every point. Nothing is created.
-pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
-    let layout = Layout::new(folder);
-    let listed = match Manifest::load(&layout.path(MANIFEST))? {
-        Some(manifest) => !manifest.points.is_empty(),
-        // Files of points without a manifest are another fault, which opening names.
-        None => folder.is_dir() && list(&layout)?.iter().any(|name| is_point_name(name)),
-    };
-    if listed || LOGS.iter().any(|log| layout.path(log).exists()) {
-        return Ok(());
-    }
-    let message = format!("the replica's folder {} holds no recovery point", quoted(&folder.to_string_lossy()));
-    Err(Refusal::new(Class::Failed, "replica_missing", message).field("storage").remedy(
-        "mount the file system of the storage location. If the files are lost, another node is filled from the primary \
-         after `rehome_without_copy_after`; or replicate the VM anew: `landfall vm disable`, then `landfall vm \
-         enable`, in the primary's cluster",
-    ))
-}
-
-fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refusal> {
-    let path = layout.path(MANIFEST);
-    match Manifest::load(&path)? {
-        Some(manifest) if manifest.vm == vm => Ok(manifest),
-        Some(manifest) => Err(manifest::bad(&path, &format!("belongs to VM {}, not {vm}", manifest.vm))),
-        // Points without a manifest are somebody's data: nothing here may take them for leftovers.
-        None if list(layout)?.iter().any(|name| is_point_name(name)) => {
-            Err(manifest::bad(&path, "is missing, although there are files of recovery points beside it"))
-        }
-        None => Ok(Manifest::empty(vm)),
-    }
-}
-
-/// The plain names of the files in a folder.
-pub(super) fn list(layout: &Layout) -> Result<Vec<String>, Refusal> {
-    let failed = |error: io::Error| fault("list", layout.folder(), &error);
-    let mut names = Vec::new();
-    for entry in fs::read_dir(layout.folder()).map_err(failed)? {
-        if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
-            names.push(name);
-        }
-        if names.len() > FILES_MAX {
-            return Err(failed(io::Error::other(format!("it has more than {FILES_MAX} files"))));
-        }
-    }
-    Ok(names)
 }

@@ -15,7 +15,7 @@ use super::chain::{self, OwnClusters, PointDisk};
 use super::layout::{LOCK, Layout, SWEEP};
 use super::manifest::{DiskEntry, PointEntry};
 use super::store::ReplicaStore;
-use super::verify::{leaf_hash, range_of};
+use super::verify::range_of;
 use crate::image::durable;
 use crate::image::index::HashIndex;
 use crate::image::source::Readable;
@@ -70,6 +70,7 @@ impl ReplicaStore {
 
     /// Reads the next slice back, about `budget` bytes of each point at most; `now` is the wall clock. Blocks.
     pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
+        self.check_whole()?;
         let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
         let Some(first) = targets().min() else { return Ok(Slice::default()) };
         let Cursor { began, disk, leaf } =
@@ -122,13 +123,13 @@ fn matches(
     let hashes = |disk: &DiskEntry| {
         let index =
             HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
-        index.read(own.start, own.end - own.start)
+        index.stored(own.start, own.end - own.start).map(|stored| (index, stored))
     };
-    let (wanted, files) = (hashes(entry)?, chain::chain(layout, &entry.file)?);
+    let ((index, wanted), files) = (hashes(entry)?, chain::chain(layout, &entry.file)?);
     let mut is_own = vec![true; wanted.len()];
     if let Some(below) = below
         && let Some(layers) = files.iter().position(|name| *name == below.file)
-        && let Ok(before) = hashes(below)
+        && let Ok((_, before)) = hashes(below)
     {
         // By the hashes as well: damaged tables may have lost a cluster.
         is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
@@ -137,14 +138,23 @@ fn matches(
         }
     }
     let (content, mut buffer) = (PointDisk::open(layout, &entry.file, entry.bytes)?, vec![0; LEAF_BYTES as usize]);
-    let most = bytes.saturating_add(budget);
+    let (most, mut run) = (bytes.saturating_add(budget), (false, 0));
+    let end = range_of(entry, own.end - 1).end;
     for ((leaf, wanted), _) in own.clone().zip(&wanted).zip(is_own).filter(|(_, is_own)| *is_own) {
         let range = range_of(entry, leaf);
-        if leaf_hash(&content, entry, &range, &mut buffer) != Some(*wanted) {
+        if run.1 <= range.start {
+            let found = content.run_at(range.start, end - range.start)?;
+            run = (found.hole, range.start + found.length);
+        }
+        let data = &mut buffer[..(range.end - range.start) as usize];
+        let is_hole = run.0 && range.end <= run.1;
+        if !is_hole {
+            content.read_at(range.start, data)?;
+            *bytes += data.len() as u64;
+        }
+        if !index.agrees(leaf, *wanted, (!is_hole).then_some(data)) {
             return Ok(false);
         }
-        let (length, run) = (range.end - range.start, content.run_at(range.start, range.end - range.start)?);
-        *bytes += if run.hole && run.length == length { 0 } else { length };
         if *bytes >= most {
             leaves.end = leaf + 1;
             break;

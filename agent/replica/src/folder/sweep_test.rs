@@ -103,7 +103,7 @@ fn a_flipped_bit_in_any_file_stops_the_cursor_until_its_point_is_judged() {
             assert_eq!(replica.sweep(UnixMillis(1)).mismatch, Some(sequence));
         }
         let pinned = replica.store.pin(Some(sequence)).unwrap();
-        let damage = pinned.examine(&mut |_| Ok(())).unwrap();
+        let damage = pinned.examine(&mut |_, _| Ok(())).unwrap();
         replica.store.take_examined(pinned.entry(), UnixMillis(2), &damage, &[]).unwrap();
         assert_eq!(replica.sweep(UnixMillis(1)).mismatch, None);
     }

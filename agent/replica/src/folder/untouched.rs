@@ -24,6 +24,9 @@ impl ReplicaStore {
     /// Looks whether somebody else changed the files of a point. Blocks for as long as reading the newest content takes
     /// where they did. What was found wrong is told by [`ReplicaStore::doubt`].
     pub(super) fn check_untouched(&mut self) -> Result<(), Refusal> {
+        if self.rewriting {
+            return Ok(());
+        }
         let before = self.proofs.clone();
         // What could not be looked at is looked at the next time: it still counts as changed.
         self.check_files().inspect_err(|_| self.proofs = before)

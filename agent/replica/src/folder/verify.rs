@@ -10,23 +10,28 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 
 use super::chain::{self, PointDisk};
-use super::export::{PinnedPoint, Progress, sound_leaves};
+use super::export::PinnedPoint;
 use super::layout::Layout;
 use super::manifest::{DiskEntry, PointEntry};
 use super::proofs::{Damage, RANGES_MAX};
+use super::read_back::{self, Wrong, sound_leaves};
 use super::store::ReplicaStore;
 use crate::image::index::HashIndex;
-use crate::image::source::Readable;
-use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
+use crate::image::pieces::Piece;
+use crate::image::tree::{self, LEAF_BYTES};
+
+type Reading<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
 
 impl PinnedPoint {
     /// Reads every disk and returns all that is not what the point lists; empty where it is whole. Blocks for as long
-    /// as that takes; `progress` may end it.
-    pub fn examine(&self, progress: Progress<'_>) -> Result<Vec<Damage>, Refusal> {
+    /// as that takes. `progress` gets how far the disks are done, and how much of the last step was data; it may end it.
+    pub fn examine(&self, progress: Reading<'_>) -> Result<Vec<Damage>, Refusal> {
         let (mut damage, mut done) = (Vec::new(), 0);
         for entry in &self.entry().disks {
             let content = self.open(entry).ok();
-            examine_disk(self.layout(), entry, content.as_ref(), &mut damage, &mut |at| progress(done + at))?;
+            examine_disk(self.layout(), entry, content.as_ref(), &mut damage, &mut |at, data| {
+                progress(done + at, data)
+            })?;
             done += entry.bytes;
         }
         Ok(damage)
@@ -39,30 +44,26 @@ pub(super) fn examine_disk(
     entry: &DiskEntry,
     content: Option<&PointDisk>,
     damage: &mut Vec<Damage>,
-    progress: Progress<'_>,
+    progress: Reading<'_>,
 ) -> Result<(), Refusal> {
     let Some(content) = content else {
         push(damage, entry, 0..entry.bytes);
         return Ok(());
     };
     let leaves = sound_leaves(layout, entry);
-    let mut known = leaves.as_ref().map(|leaves| leaves.hashes_from(0)).transpose()?;
-    let (mut unread, mut merger, mut buffer) = (false, Merger::default(), vec![0; LEAF_BYTES as usize]);
-    for leaf in 0..tree::node_count(entry.bytes, LEAF_BYTES) {
-        let range = range_of(entry, leaf);
-        let (hash, end) = (leaf_hash(content, entry, &range, &mut buffer), range.end);
-        unread |= hash.is_none();
-        if let Some(known) = &mut known {
-            let wanted = known.next_hash()?;
-            if hash.is_none() || hash != wanted {
-                push(damage, entry, range);
-            }
+    let mut is_unread = false;
+    let mut each = |piece: &Piece<'_>, wrong: Vec<Wrong>| {
+        match leaves {
+            Some(_) => wrong.into_iter().for_each(|(range, _)| push(damage, entry, range)),
+            None => is_unread |= !wrong.is_empty(),
         }
-        merger.push(hash.unwrap_or_default());
-        progress(end)?;
+        progress(piece.offset + piece.length, piece.data.map_or(0, |data| data.len() as u64))
+    };
+    if let Some(leaves) = &leaves {
+        return read_back::compare(content, 0..entry.bytes, leaves, &mut each);
     }
     // Without leaf hashes only the whole can be judged.
-    if known.is_none() && (unread || merger.finish(true) != Some(entry.root.0)) {
+    if read_back::root(content, &mut each)? != Some(entry.root.0) || is_unread {
         push(damage, entry, 0..entry.bytes);
     }
     Ok(())
@@ -71,18 +72,6 @@ pub(super) fn examine_disk(
 pub(super) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
     let start = leaf * LEAF_BYTES;
     start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
-}
-
-/// The hash of what a disk shows in a leaf; `None` where it cannot be read.
-pub(super) fn leaf_hash(content: &PointDisk, entry: &DiskEntry, range: &Range<u64>, buffer: &mut [u8]) -> Option<Hash> {
-    let length = range.end - range.start;
-    let run = content.run_at(range.start, length).ok()?;
-    if run.hole && run.length == length {
-        return Some(tree::zero_hash(entry.bytes, range.start, length));
-    }
-    let data = &mut buffer[..length as usize];
-    content.read_at(range.start, data).ok()?;
-    Some(tree::data_hash(entry.bytes, range.start, data))
 }
 
 /// Adds a range, joined with the last one where they meet. Past the bound the last range takes in what follows.
@@ -107,17 +96,14 @@ pub(super) fn wrong(layout: &Layout, point: &PointEntry, damage: &[Damage]) -> R
         };
         let leaves = HashIndex::open(&layout.path(&entry.leaves))?.filter(|leaves| leaves.node_bytes() == LEAF_BYTES);
         let Some(leaves) = leaves.filter(|leaves| leaves.disk_bytes() == entry.bytes) else {
-            examine_disk(layout, entry, Some(&content), &mut found, &mut |_| Ok(()))?;
+            examine_disk(layout, entry, Some(&content), &mut found, &mut |_, _| Ok(()))?;
             continue;
         };
-        let mut buffer = vec![0; LEAF_BYTES as usize];
-        let mut wanted = leaves.hashes_from(part.start / LEAF_BYTES)?;
-        for leaf in part.start / LEAF_BYTES..end.div_ceil(LEAF_BYTES) {
-            let range = range_of(entry, leaf);
-            if leaf_hash(&content, entry, &range, &mut buffer) != wanted.next_hash()? {
-                push(&mut found, entry, range);
-            }
-        }
+        let range = part.start - part.start % LEAF_BYTES..end.next_multiple_of(LEAF_BYTES);
+        read_back::compare(&content, range, &leaves, &mut |_, wrong| {
+            wrong.into_iter().for_each(|(range, _)| push(&mut found, entry, range));
+            Ok(())
+        })?;
     }
     Ok(found)
 }

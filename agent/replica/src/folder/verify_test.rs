@@ -58,7 +58,7 @@ fn flip(folder: &Path, name: &str, content: &[u8]) {
 
 fn examine(store: &mut ReplicaStore, sequence: u64) -> Vec<u64> {
     let pinned = store.pin(Some(sequence)).unwrap();
-    let damage = pinned.examine(&mut |_| Ok(())).unwrap();
+    let damage = pinned.examine(&mut |_, _| Ok(())).unwrap();
     let entry = pinned.entry().clone();
     drop(pinned);
     let known = store.damage_of(&entry);
@@ -412,7 +412,7 @@ fn a_copy_makes_lost_leaf_hashes_anew_where_the_content_has_its_root() {
     let copy = ReplicaStore::open(&to, VM).unwrap();
     check_points(&copy, &primary.history);
     for point in &copy.manifest().points {
-        let sound = |disk| export::sound_leaves(&layout::Layout::new(&to), disk).is_some();
+        let sound = |disk| read_back::sound_leaves(&layout::Layout::new(&to), disk).is_some();
         assert!(point.disks.iter().all(sound), "point {} can be proven leaf by leaf again", point.sequence);
     }
 }

@@ -20,7 +20,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
-use super::durable::{self, fault};
+use super::durable::{self, WriteBack, fault};
 use super::extent::Order;
 use spare::Spare;
 
@@ -33,8 +33,8 @@ const MAGIC: [u8; 8] = *b"LFCHANGE";
 const VERSION: u32 = 1;
 /// Bytes before the JSON: magic, version, length, check.
 pub(super) const FIXED: usize = 48;
-/// What a writer or reader holds in memory.
-const BUFFER_BYTES: usize = 1 << 20;
+/// What a writer or reader holds in memory. Longer extents pass it by, which saves a copy.
+const BUFFER_BYTES: usize = 128 << 10;
 
 const DATA: u8 = 1;
 const ZERO: u8 = 2;
@@ -159,6 +159,7 @@ pub struct ChangeSetWriter {
     end: u64,
     sealed: bool,
     spare: Spare,
+    write_back: WriteBack,
 }
 
 impl ChangeSetWriter {
@@ -175,7 +176,15 @@ impl ChangeSetWriter {
     fn at(mut file: File, path: &Path, counts: Counts, end: u64) -> Result<Self, Refusal> {
         file.seek(SeekFrom::Start(end)).map_err(|error| fault("write", path, &error))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { file, path: path.to_owned(), counts, end, sealed: false, spare: Spare::default() })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+            counts,
+            end,
+            sealed: false,
+            spare: Spare::default(),
+            write_back: WriteBack::default(),
+        })
     }
 
     /// Leaves `bytes` of its file system free. A change set that would take more is given up, and its room given back:
@@ -234,6 +243,7 @@ impl ChangeSetWriter {
                 .and_then(|()| self.file.write_all(&bytes))
                 .and_then(|()| self.file.write_all(payload))
                 .map_err(|error| fault("write", &self.path, &error))?;
+            self.write_back.written(self.file.get_ref(), self.end, (HEAD_BYTES + payload.len()) as u64);
         }
         self.counts.extents += 1;
         self.counts.bytes += head.length;
@@ -278,6 +288,8 @@ pub struct ChangeSetReader {
     next: u64,
     /// Whether anything but a trailer at the end is damage.
     whole: bool,
+    /// Whether each payload is checked against its hash.
+    hashes: bool,
 }
 
 impl ChangeSetReader {
@@ -293,7 +305,7 @@ impl ChangeSetReader {
         };
         file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(failed)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { file, path: path.to_owned(), change_set, next: 0, whole: false })
+        Ok(Self { file, path: path.to_owned(), change_set, next: 0, whole: false, hashes: true })
     }
 
     /// Opens a file that was sealed: where it ends without its trailer, or a record is not what was written, reading it
@@ -302,15 +314,21 @@ impl ChangeSetReader {
         Self::open(path).map(|reader| Self { whole: true, ..reader })
     }
 
+    /// The same without hashing payloads, for a caller that has them checked in another way.
+    pub fn unhashed(self) -> Self {
+        Self { hashes: false, ..self }
+    }
+
     /// A record that is torn or damaged: the end, or an error in a file that was sealed.
     fn broken<T>(&self) -> Result<Option<T>, Refusal> {
-        if !self.whole {
-            return Ok(None);
-        }
+        if self.whole { Err(self.damage()) } else { Ok(None) }
+    }
+
+    pub(super) fn damage(&self) -> Refusal {
         let shown = quoted(&self.path.to_string_lossy());
-        Err(Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next))
+        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next))
             .field("path")
-            .remedy("restore the replica from another copy"))
+            .remedy("restore the replica from another copy")
     }
 
     /// What it makes, where the writer knew.
@@ -373,7 +391,7 @@ impl ChangeSetReader {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.broken(),
                 Err(error) => return Err(fault("read", &self.path, &error)),
             }
-            if *blake3::hash(&data).as_bytes() != head.hash {
+            if self.hashes && *blake3::hash(&data).as_bytes() != head.hash {
                 return self.broken();
             }
             Content::Data(data, head.hash)
@@ -381,17 +399,6 @@ impl ChangeSetReader {
         self.next += 1;
         Ok(Some(Extent { disk: head.disk, offset: head.offset, content }))
     }
-}
-
-/// The counts of a complete change set, by its heads alone. Blocks.
-pub fn counts(path: &Path) -> Result<Counts, Refusal> {
-    let (mut reader, mut counts) = (ChangeSetReader::open_sealed(path)?, Counts::default());
-    while let Some(head) = reader.head()?.filter(|head| head.kind != TRAILER) {
-        counts.extents += 1;
-        counts.bytes += head.length;
-        reader.pass(&head)?;
-    }
-    Ok(counts)
 }
 
 /// Reads a change set's file through and says how far it can be used. Blocks.

@@ -25,12 +25,14 @@ const PACKED: u64 = 1 << 62;
 const ZERO: u64 = 1;
 /// The parts of a cluster that have a state of their own, where they have.
 const PARTS: u64 = 32;
+/// The most parts of one answer from a table: a caller may need only the first, and a table has up to 262,144.
+const RUN_PARTS: u64 = 2048;
 /// What the length of a compressed cluster is counted in.
 const SECTOR: u64 = 512;
 
 /// Where the bytes from an offset of the disk on are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(crate) enum Place {
     /// In the file, from this offset on.
     Here(u64),
     /// Compressed, by this entry of the table.
@@ -53,8 +55,8 @@ impl Place {
 }
 
 /// One qcow2 file, open.
-pub(super) struct Clusters {
-    pub(super) layer: Layer,
+pub(crate) struct Clusters {
+    pub(crate) layer: Layer,
     pub(super) file: File,
     first: Vec<u64>,
     /// How long the file was when it was looked at last: that of a VM that runs grows.
@@ -65,7 +67,7 @@ pub(super) struct Clusters {
 }
 
 impl Clusters {
-    pub(super) fn open(layer: Layer) -> Result<Self, Refusal> {
+    pub(crate) fn open(layer: Layer) -> Result<Self, Refusal> {
         let file = File::open(&layer.path).map_err(|error| fault("open", &layer.path, &error))?;
         let first = qcow2::first_table(&file, &layer)?;
         Ok(Self { layer, file, first, length: AtomicU64::new(0), held: Mutex::default(), unpacked: Mutex::default() })
@@ -82,20 +84,20 @@ impl Clusters {
     }
 
     /// Where the bytes from `offset` on are, and how many of them, at most `max`; `offset` is within the disk.
-    pub(super) fn find(&self, offset: u64, max: u64) -> Result<(Place, u64), Refusal> {
+    pub(crate) fn find(&self, offset: u64, max: u64) -> Result<(Place, u64), Refusal> {
         let cluster = self.layer.cluster_bytes;
         let reach = cluster * (cluster / self.layer.entry_bytes());
         let (number, mut end) = ((offset / reach) as usize, (offset / reach + 1) * reach);
         let Some(at) = self.first.get(number).copied().filter(|at| *at != 0) else {
             let rest = self.first.get(number + 1..).unwrap_or_default();
-            end += rest.iter().take_while(|at| **at == 0).count() as u64 * reach;
+            end += rest.iter().take(max.div_ceil(reach) as usize).take_while(|at| **at == 0).count() as u64 * reach;
             return Ok((Place::Below, max.min(end - offset)));
         };
         let table = self.second(at)?;
         let part = if self.layer.extended { cluster / PARTS } else { cluster };
         let place = self.place(&table, offset);
         let step = if matches!(place, Place::Packed(_)) { cluster } else { part };
-        let (mut length, most) = (step - offset % step, max.min(end - offset));
+        let (mut length, most) = (step - offset % step, max.min(end - offset).min(part * RUN_PARTS));
         while length < most && place.goes_on(length, self.place(&table, offset + length)) {
             length += part;
         }

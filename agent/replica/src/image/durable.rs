@@ -5,6 +5,8 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -12,6 +14,8 @@ pub use landfall_proto::atomic_file::folder_of;
 use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
+use rustix::fs::{Advice, fadvise};
 
 /// The end of the name of a file that is not complete yet; such files are removed when their folder is opened.
 pub const TEMPORARY: &str = ".tmp";
@@ -113,6 +117,26 @@ pub fn open_if_there(path: &Path) -> Result<Option<File>, Refusal> {
 /// Syncs the file that `path` names.
 pub fn sync(file: &File, path: &Path) -> Result<(), Refusal> {
     step_of("sync", path).and_then(|()| file.sync_all()).map_err(|error| fault("sync", path, &error))
+}
+
+/// Has the kernel begin to write long runs to the disk, so that the sync at their end has little left to do.
+#[derive(Debug, Default)]
+pub(crate) struct WriteBack(Mutex<Range<u64>>);
+
+impl WriteBack {
+    /// A run that is worth a request to the disk.
+    const BYTES: u64 = 8 << 20;
+
+    /// `length` bytes were written at `offset` of `file`.
+    pub(crate) fn written(&self, file: &File, offset: u64, length: u64) {
+        let mut run = self.0.lock();
+        *run = if run.end == offset { run.start } else { offset }..offset + length;
+        if run.end - run.start >= Self::BYTES {
+            // Only advice. It starts writing the dirty pages, and drops none of them from the cache.
+            _ = fadvise(file, run.start, NonZeroU64::new(run.end - run.start), Advice::DontNeed);
+            run.start = run.end;
+        }
+    }
 }
 
 /// Syncs the names of a folder.

@@ -1,10 +1,13 @@
 //! Extents: checked where they come in, split into blocks where they are hashed.
 
-use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
 use landfall_proto::refusal::Class;
+use landfall_proto::{Code, Refusal};
 
 use super::tree::{self, BLOCK_BYTES, Hash};
+
+/// The most blocks of an extent of data.
+pub const BLOCKS_MAX: u64 = EXTENT_MAX as u64 / BLOCK_BYTES;
 
 /// The bytes that an extent covers.
 pub fn length(extent: &Extent) -> u64 {
@@ -53,7 +56,7 @@ impl Order {
 
 fn bad(extent: &Extent, why: &str) -> Refusal {
     let message = format!("extent of disk {} at {} (+{}) {why}", extent.disk, extent.offset, length(extent));
-    Refusal::new(Class::Refused, "bad_extent", message)
+    Refusal::new(Class::Refused, Code::BadExtent.word(), message)
         .field("extent")
         .remedy("send aligned extents in order of disk and offset, each with the BLAKE3 of its bytes")
 }
@@ -61,6 +64,17 @@ fn bad(extent: &Extent, why: &str) -> Refusal {
 /// Refuses an extent that leaves its disk, is not aligned, is empty or too long, or whose bytes are not what its hash
 /// says. `sizes` are the disks' bytes, by index.
 pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
+    check_place(extent, sizes)?;
+    match &extent.content {
+        Content::Data(data, hash) if blake3::hash(data).as_bytes() != hash => {
+            Err(bad(extent, "does not have the hash that it names"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// As [`check`], without hashing.
+pub fn check_place(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     let Some(bytes) = sizes.get(usize::from(extent.disk)).copied() else {
         return Err(bad(extent, "names a disk that the VM does not have"));
     };
@@ -73,13 +87,8 @@ pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     if !extent.offset.is_multiple_of(BLOCK_BYTES) || !(end.is_multiple_of(BLOCK_BYTES) || end == bytes) {
         return Err(bad(extent, "is not aligned to 4096 bytes"));
     }
-    if let Content::Data(data, hash) = &extent.content {
-        if data.len() > EXTENT_MAX {
-            return Err(bad(extent, &format!("is longer than {EXTENT_MAX} bytes")));
-        }
-        if blake3::hash(data).as_bytes() != hash {
-            return Err(bad(extent, "does not have the hash that it names"));
-        }
+    if data_length(extent) > EXTENT_MAX as u64 {
+        return Err(bad(extent, &format!("is longer than {EXTENT_MAX} bytes")));
     }
     Ok(())
 }

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! That of a sender (version 3) has a table of regions before the hashes, and none of what is a hole. In version 2 the
-//! table has the hashes of holes only.
+//! table has the hashes of holes only. Those of a holder (version 4) are sparse files: 32 zero bytes stand for the hash
+//! of a node of zeroes, so a hole of the disk is a hole of the file. Version 1 has every hash.
 //!
 //! A file is either written in order to a temporary name and renamed when its root is in it ([`IndexWriter`]), or kept
 //! beside changing content and patched in place ([`HashIndex::patch`]); then its root is withdrawn or set by whoever
@@ -16,18 +17,20 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::vec::IntoIter;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::message::data::COMPARE_MAX;
 
 use super::durable::{self, fault};
+pub use super::hashes::Hashes;
 pub use super::index_writer::IndexWriter;
-use super::regions::{self, REGION_BLOCKS, Region};
-use super::tree::{self, BLOCK_BYTES, Hash, Merger};
+use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+use super::{holes, zeroes};
 
 /// What one reader or writer of an index holds in memory; an agent has at most a few dozen open at a time.
 pub const BUFFER_BYTES: usize = 256 * 1024;
@@ -42,6 +45,8 @@ pub(super) const PLAIN: u32 = 1;
 pub(super) const SPARSE: u32 = 2;
 /// And has those of all regions.
 pub(super) const SUMMED: u32 = 3;
+/// What has [`UNKNOWN`] for zeroes, and no table.
+pub(super) const THIN: u32 = 4;
 pub(super) const HASH_BYTES: u64 = 32;
 /// The largest node that hashes are asked for.
 const NODE_BYTES_MAX: u64 = 1 << 30;
@@ -62,7 +67,7 @@ pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Optio
 
 /// Where the hashes of an index begin.
 pub(super) fn hashes_at(version: u32, disk_bytes: u64) -> u64 {
-    TABLE_AT + if version != PLAIN { regions::table_bytes(disk_bytes) } else { 0 }
+    TABLE_AT + if matches!(version, SPARSE | SUMMED) { regions::table_bytes(disk_bytes) } else { 0 }
 }
 
 /// An index, open.
@@ -103,8 +108,10 @@ impl HashIndex {
         let (node_bytes, disk_bytes) = (number(16), number(24));
         let root = Root(bytes[32..64].try_into().unwrap_or_default());
         let root = (root.0 != [0; 32]).then_some(root);
-        let version = [SPARSE, SUMMED].into_iter().find(|version| bytes[8] == *version as u8);
-        let version = version.filter(|_| node_bytes == BLOCK_BYTES).unwrap_or(PLAIN);
+        let version = match (u32::from(bytes[8]), node_bytes) {
+            (version @ (SPARSE | SUMMED), BLOCK_BYTES) | (version @ THIN, BLOCK_BYTES | LEAF_BYTES) => version,
+            _ => PLAIN,
+        };
         let sound = node_bytes.is_power_of_two() && node_bytes >= BLOCK_BYTES && disk_bytes <= tree::MAX_DISK_BYTES;
         if !sound || header(version, node_bytes, disk_bytes, root) != bytes {
             return Ok(None);
@@ -138,7 +145,7 @@ impl HashIndex {
     pub fn hashes_from(&self, first: u64) -> Result<Hashes, Refusal> {
         let file = self.file.try_clone().map_err(|error| fault("open", &self.path, &error))?;
         let index = Self { file, path: self.path.clone(), ..*self };
-        Ok(Hashes { index, next: first, held: Vec::new().into_iter() })
+        Ok(Hashes::new(index, first))
     }
 
     /// The hashes of nodes `first` and after, at most `count` of them.
@@ -146,25 +153,58 @@ impl HashIndex {
         let end = first.saturating_add(count).min(self.count());
         let (mut at, mut hashes) = (first, Vec::with_capacity(end.saturating_sub(first) as usize));
         while at < end {
-            let (stop, region) = match self.version {
-                PLAIN => (end, Region::default()),
-                _ => (end.min((at / REGION_BLOCKS + 1) * REGION_BLOCKS), self.region(at / REGION_BLOCKS)?),
+            let (stop, region) = match self.has_table() {
+                true => (end.min((at / REGION_BLOCKS + 1) * REGION_BLOCKS), self.region(at / REGION_BLOCKS)?),
+                false => (end, Region::default()),
             };
             match region.hole_hash() {
                 Some(_) => hashes.extend((at..stop).map(|block| self.zeroes(block))),
-                None => hashes.extend(self.stored(at, stop - at)?),
+                None => hashes.extend((at..).zip(self.stored(at, stop - at)?).map(|(at, hash)| self.resolve(at, hash))),
             }
             at = stop;
         }
         Ok(hashes)
     }
 
-    fn stored(&self, first: u64, count: u64) -> Result<impl Iterator<Item = Hash> + use<>, Refusal> {
-        let mut hashes = vec![Hash::default(); count as usize];
+    /// As [`HashIndex::read`] for a holder's file, but a node of zeroes may have [`UNKNOWN`]: its hash costs time.
+    pub(crate) fn stored(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
+        let mut hashes = vec![UNKNOWN; count.min(self.count().saturating_sub(first)) as usize];
         self.file
             .read_exact_at(hashes.as_flattened_mut(), self.place(first))
             .map_err(|error| fault("read", &self.path, &error))?;
-        Ok(hashes.into_iter())
+        Ok(hashes)
+    }
+
+    /// The hash that `stored` stands for at `node`.
+    pub(crate) fn resolve(&self, node: u64, stored: Hash) -> Hash {
+        if self.is_thin() && stored == UNKNOWN { self.zeroes(node) } else { stored }
+    }
+
+    /// Whether `data`, or zeroes for `None`, has the hash that is `stored` at `node`.
+    pub(crate) fn agrees(&self, node: u64, stored: Hash, data: Option<&[u8]>) -> bool {
+        match data {
+            Some(data) => tree::data_hash(self.disk_bytes, node * self.node_bytes, data) == self.resolve(node, stored),
+            None => (self.is_thin() && stored == UNKNOWN) || stored == self.zeroes(node),
+        }
+    }
+
+    /// Whether it is a holder's sparse file.
+    pub(crate) fn is_thin(&self) -> bool {
+        self.version == THIN
+    }
+
+    /// How many whole regions from region `first` on a sparse file knows to be zeroes. More may follow.
+    pub(crate) fn zero_regions(&self, first: u64) -> Result<u64, Refusal> {
+        let (nodes, left) = (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
+        if !self.is_thin() || left == 0 {
+            return Ok(0);
+        }
+        let at = self.place(first * nodes);
+        let data = holes::data_from(&self.file, at).map_err(|error| fault("read", &self.path, &error))?;
+        match (data - at) / (nodes * HASH_BYTES) {
+            0 => Ok(is_unknown(&self.stored(first * nodes, nodes)?).into()),
+            count => Ok(count.min(left)),
+        }
     }
 
     /// Where the hash of a node is in the file.
@@ -173,8 +213,7 @@ impl HashIndex {
     }
 
     fn zeroes(&self, node: u64) -> Hash {
-        let length = tree::node_length(self.disk_bytes, self.node_bytes, node);
-        tree::zero_hash(self.disk_bytes, node * self.node_bytes, length)
+        zeroes::node(self.disk_bytes, self.node_bytes, node)
     }
 
     /// What is remembered of region `number`: nothing where there is no table, or that has no entry for it.
@@ -184,14 +223,14 @@ impl HashIndex {
 
     /// What is remembered of regions `first` and after, `count` of them or as many as have an entry.
     pub(super) fn regions(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
-        let there = if self.version == PLAIN { 0 } else { regions::count(self.disk_bytes) };
+        let there = if self.has_table() { regions::count(self.disk_bytes) } else { 0 };
         let count = count.min(there.saturating_sub(first));
         Region::read(&self.file, first, count).map_err(|error| fault("read", &self.path, &error))
     }
 
     /// Whether it has a table of regions, and so can be made the index of another content in place.
     pub(super) fn has_table(&self) -> bool {
-        self.version != PLAIN
+        matches!(self.version, SPARSE | SUMMED)
     }
 
     /// Its file.
@@ -271,8 +310,23 @@ impl HashIndex {
         Region::default().write(&self.file, number).map_err(|error| fault("write", &self.path, &error))
     }
 
+    /// Makes `nodes` of a holder's index zeroes, in place.
+    pub(crate) fn zero(&mut self, nodes: Range<u64>) -> Result<(), Refusal> {
+        if self.is_thin() && !nodes.is_empty() {
+            let (at, length) = (self.place(nodes.start), (nodes.end - nodes.start) * HASH_BYTES);
+            let punched = durable::step("patch index").and_then(|()| holes::punch(&self.file, at, length));
+            return punched.map_err(|error| fault("write", &self.path, &error));
+        }
+        let most = BUFFER_BYTES as u64 / HASH_BYTES;
+        for first in nodes.clone().step_by(most as usize) {
+            let hashes: Vec<Hash> = (first..nodes.end.min(first + most)).map(|node| self.zeroes(node)).collect();
+            self.write(first, &hashes)?;
+        }
+        Ok(())
+    }
+
     /// Marks the bytes of `range` as not known: a scan will find them changed.
-    pub fn forget(&mut self, range: &std::ops::Range<u64>) -> Result<(), Refusal> {
+    pub fn forget(&mut self, range: &Range<u64>) -> Result<(), Refusal> {
         let (mut block, end) = (range.start / self.node_bytes, range.end.div_ceil(self.node_bytes).min(self.count()));
         while block < end {
             let count = (end - block).min(BUFFER_BYTES as u64 / HASH_BYTES);
@@ -289,16 +343,11 @@ impl HashIndex {
         if self.has_table() {
             return Err(fault("grow", &self.path, &io::Error::other("it is the index of a sender")));
         }
-        let mut node = self.disk_bytes / self.node_bytes;
+        let first = self.disk_bytes / self.node_bytes;
         self.disk_bytes = disk_bytes;
         self.set_root(None)?;
-        while node < self.count() {
-            let end = self.count().min(node + BUFFER_BYTES as u64 / HASH_BYTES);
-            let hashes: Vec<Hash> = (node..end).map(|at| self.zeroes(at)).collect();
-            self.patch(node, &hashes)?;
-            node = end;
-        }
-        Ok(())
+        self.file.set_len(self.place(self.count())).map_err(|error| fault("write", &self.path, &error))?;
+        self.zero(first..self.count())
     }
 
     /// Says which root it describes now, or that it describes none. Not synced.
@@ -331,59 +380,7 @@ pub fn check_question(node_bytes: u64, first: u64, count: u32, disk_bytes: u64) 
     Ok(())
 }
 
-/// The hashes of an index, one after the other.
-pub struct Hashes {
-    index: HashIndex,
-    /// The node after those that are held.
-    next: u64,
-    held: IntoIter<Hash>,
-}
-
-impl Hashes {
-    /// The next one; `None` past the last.
-    pub fn next_hash(&mut self) -> Result<Option<Hash>, Refusal> {
-        if self.held.len() == 0 {
-            // Not into the next region: that may be a hole, whose hashes are rarely needed one by one.
-            let most = match self.index.version {
-                PLAIN => BUFFER_BYTES as u64 / HASH_BYTES,
-                _ => REGION_BLOCKS - self.next % REGION_BLOCKS,
-            };
-            self.held = self.index.read(self.next, most)?.into_iter();
-            self.next += self.held.len() as u64;
-        }
-        Ok(self.held.next())
-    }
-
-    /// Passes over `count` hashes.
-    pub fn skip(&mut self, count: u64) -> Result<(), Refusal> {
-        let held = count.min(self.held.len() as u64);
-        if held > 0 {
-            self.held.nth(held as usize - 1);
-        }
-        self.next = (self.next + count - held).min(self.index.count());
-        Ok(())
-    }
-
-    /// Merges those before node `end`, of which one comes next; a region whose hash is known in one go.
-    fn merge(&mut self, end: u64) -> Result<Merger, Refusal> {
-        let mut merger = Merger::default();
-        loop {
-            let at = self.next - self.held.len() as u64;
-            if at >= end {
-                return Ok(merger);
-            }
-            if at.is_multiple_of(REGION_BLOCKS)
-                && at + REGION_BLOCKS <= end
-                && let Some(hash) = self.index.region(at / REGION_BLOCKS)?.hash()
-            {
-                merger.push_subtree(hash, REGION_BLOCKS);
-                self.skip(REGION_BLOCKS)?;
-                continue;
-            }
-            match self.next_hash()? {
-                Some(hash) => merger.push(hash),
-                None => return Ok(merger),
-            }
-        }
-    }
+/// Whether all of `hashes` are [`UNKNOWN`].
+pub(crate) fn is_unknown(hashes: &[Hash]) -> bool {
+    tree::is_zero(hashes.as_flattened())
 }

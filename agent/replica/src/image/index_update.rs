@@ -23,6 +23,7 @@ use landfall_proto::id::Root;
 use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
+use super::hashes::REGIONS_AHEAD;
 use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
@@ -31,8 +32,6 @@ const MAGIC: [u8; 8] = *b"LFREDO01";
 const END: u64 = u64::MAX;
 /// The longest overwrite: the hashes of a region.
 const OVERWRITE_MAX: u32 = (REGION_BLOCKS * HASH_BYTES) as u32;
-/// Entries of the table of regions that are read at once.
-const REGIONS_AHEAD: u64 = 1600;
 
 /// The changes of one disk against the index that it had.
 pub struct IndexUpdate<'a> {

@@ -10,7 +10,7 @@ use landfall_proto::id::Root;
 use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
-use super::index::{BUFFER_BYTES, HASH_BYTES, PLAIN, SUMMED, TABLE_AT, hashes_at, header};
+use super::index::{BUFFER_BYTES, HASH_BYTES, PLAIN, SUMMED, TABLE_AT, THIN, hashes_at, header};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region, Table};
 use super::tree::{self, BLOCK_BYTES, Hash, Merger};
 
@@ -23,32 +23,49 @@ pub struct IndexWriter {
     merger: Merger,
     /// The table of regions, and which leaves of the region under way are holes.
     regions: Option<(Table, u64)>,
+    version: u32,
+    /// Bytes of the file that are passed over before the next hash.
+    gap: u64,
 }
 
 impl IndexWriter {
     /// Begins the index of a disk's nodes of `node_bytes` at `path`.
     pub fn create(path: &Path, disk_bytes: u64, node_bytes: u64) -> Result<Self, Refusal> {
-        Self::begin(path, disk_bytes, node_bytes, None)
+        Self::begin(path, disk_bytes, node_bytes, PLAIN)
     }
 
     /// Begins the index of a disk's blocks at `path`, which has no hashes of holes.
     pub fn create_sparse(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
-        Self::begin(path, disk_bytes, BLOCK_BYTES, Some((Table::new(TABLE_AT, disk_bytes), 0)))
+        Self::begin(path, disk_bytes, BLOCK_BYTES, SUMMED)
     }
 
-    fn begin(path: &Path, disk_bytes: u64, node_bytes: u64, regions: Option<(Table, u64)>) -> Result<Self, Refusal> {
+    /// Begins a holder's index of a disk's blocks at `path`, which is a sparse file.
+    pub fn create_thin(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
+        Self::begin(path, disk_bytes, BLOCK_BYTES, THIN)
+    }
+
+    fn begin(path: &Path, disk_bytes: u64, node_bytes: u64, version: u32) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         let mut file = durable::create(&temporary)?;
-        let version = if regions.is_some() { SUMMED } else { PLAIN };
+        let regions = (version == SUMMED).then(|| (Table::new(TABLE_AT, disk_bytes), 0));
         file.seek(SeekFrom::Start(hashes_at(version, disk_bytes)))
             .map_err(|error| fault("write", &temporary, &error))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { file, path: path.to_owned(), node_bytes, disk_bytes, merger: Merger::default(), regions })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+            node_bytes,
+            disk_bytes,
+            merger: Merger::default(),
+            regions,
+            version,
+            gap: 0,
+        })
     }
 
     /// Whether it takes whole regions of holes.
     pub(super) fn is_sparse(&self) -> bool {
-        self.regions.is_some() && regions::count(self.disk_bytes) > 0
+        self.version != PLAIN && regions::count(self.disk_bytes) > 0
     }
 
     /// The size of the disk.
@@ -64,7 +81,9 @@ impl IndexWriter {
     /// Takes the hashes of all nodes below an aligned one, a power of two of them, whose hash is `above`.
     pub fn push_all(&mut self, hashes: &[Hash], above: Hash) -> Result<(), Refusal> {
         self.merger.push_subtree(above, hashes.len() as u64);
-        let written = self.file.write_all(hashes.as_flattened()).and_then(|()| self.end_region());
+        let gap = std::mem::take(&mut self.gap);
+        let passed = if gap > 0 { self.file.seek_relative(gap as i64) } else { Ok(()) };
+        let written = passed.and_then(|()| self.file.write_all(hashes.as_flattened())).and_then(|()| self.end_region());
         written.map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
@@ -78,10 +97,10 @@ impl IndexWriter {
     /// Takes a region that is one hole, whose hash is `hash`.
     pub(super) fn push_hole(&mut self, hash: Hash) -> Result<(), Refusal> {
         self.merger.push_subtree(hash, REGION_BLOCKS);
+        self.gap += REGION_BLOCKS * HASH_BYTES;
         let Some((table, _)) = &mut self.regions else { return Ok(()) };
         table
             .push(self.file.get_ref(), Region::hole(hash))
-            .and_then(|()| self.file.seek_relative((REGION_BLOCKS * HASH_BYTES) as i64))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
@@ -105,7 +124,7 @@ impl IndexWriter {
         };
         durable::step("write hashes").map_err(|error| fault("write", &temporary, &error))?;
         let file = self.file.into_inner().map_err(|error| fault("write", &temporary, error.error()))?;
-        let version = if self.regions.is_some() { SUMMED } else { PLAIN };
+        let version = self.version;
         // What ends in a hole is as long as if it did not.
         file.set_len(hashes_at(version, self.disk_bytes) + wanted * HASH_BYTES)
             .map_err(|error| fault("write", &temporary, &error))?;

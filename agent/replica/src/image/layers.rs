@@ -9,8 +9,8 @@ use landfall_proto::{Code, Refusal};
 
 use super::clusters::{Clusters, Place, read_to_end};
 use super::durable::fault;
-use super::qcow2;
 use super::source::{Readable, Run};
+use super::{holes, qcow2};
 
 /// Up to which length runs of data are joined: beyond any one read.
 const DATA_JOINED: u64 = 4 << 20;
@@ -58,6 +58,15 @@ impl Layers {
             .remedy("check it with `qemu-img check`, and restore it from a backup where it is damaged")
     }
 
+    /// As [`Layers::find`], but a cluster that is allocated and was never written counts as the hole that it is in its
+    /// file.
+    fn find_hole(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+        match self.find(offset, max)? {
+            (Spot::File(file, path, at), length @ SPARSE_FROM..) => holes::run_at(file, path, at, length),
+            (spot, length) => Ok(Run { hole: matches!(spot, Spot::Zero), length }),
+        }
+    }
+
     /// Where the bytes from `offset` on are, and how many of them, at most `max`.
     fn find(&self, offset: u64, max: u64) -> Result<(Spot<'_>, u64), Refusal> {
         let mut length = max;
@@ -80,24 +89,22 @@ impl Layers {
         }
         let Some((file, path, bytes)) = &self.raw else { return Ok((Spot::Zero, length)) };
         let Some(here) = bytes.checked_sub(offset).filter(|here| *here > 0) else { return Ok((Spot::Zero, length)) };
-        let run = raw_run(file, path, offset, length.min(here))?;
-        Ok((if run.hole { Spot::Zero } else { Spot::File(file, path, offset) }, run.length))
+        Ok((Spot::File(file, path, offset), length.min(here)))
     }
 
-    /// A cluster that is allocated and was never written is a hole of the file: it costs no more than one of the disk.
     fn in_file<'a>(&self, image: &'a Clusters, offset: u64, at: u64, length: u64) -> Result<(Spot<'a>, u64), Refusal> {
         let (path, end) = (&image.layer.path, at.saturating_add(length));
         // The last cluster of a file may end early; what was cut off further in is missing data.
         if let Some(found) = image.ends_before(end)?
             && end > found.next_multiple_of(image.layer.cluster_bytes)
         {
-            return Err(self.truncated(offset, found));
+            let whole = found.next_multiple_of(image.layer.cluster_bytes).saturating_sub(at);
+            return match whole {
+                0 => Err(self.truncated(offset, found)),
+                _ => Ok((Spot::File(&image.file, path, at), whole)),
+            };
         }
-        let run = match length < SPARSE_FROM {
-            true => Run { hole: false, length },
-            false => raw_run(&image.file, path, at, length)?,
-        };
-        Ok((if run.hole { Spot::Zero } else { Spot::File(&image.file, path, at) }, run.length))
+        Ok((Spot::File(&image.file, path, at), length))
     }
 }
 
@@ -108,37 +115,19 @@ fn open_raw(path: PathBuf) -> Result<(File, PathBuf, u64), Refusal> {
     Ok((file, path, bytes))
 }
 
-/// How the bytes of `file` from `offset` on are stored.
-pub(super) fn raw_run(file: &File, path: &Path, offset: u64, max: u64) -> Result<Run, Refusal> {
-    use rustix::fs::{SeekFrom as From, seek};
-    let failed = |error: rustix::io::Errno| fault("read", path, &error.into());
-    match seek(file, From::Data(offset)) {
-        Ok(data) if data > offset => Ok(Run { hole: true, length: (data - offset).min(max) }),
-        Ok(_) => {
-            let hole = seek(file, From::Hole(offset)).map_err(failed)?;
-            Ok(Run { hole: false, length: hole.saturating_sub(offset).clamp(1, max) })
-        }
-        Err(rustix::io::Errno::NXIO) => Ok(Run { hole: true, length: max }),
-        // The file system cannot tell: then everything is data.
-        Err(rustix::io::Errno::INVAL | rustix::io::Errno::OPNOTSUPP) => Ok(Run { hole: false, length: max }),
-        Err(error) => Err(failed(error)),
-    }
-}
-
 impl Readable for Layers {
     fn bytes(&self) -> u64 {
         self.images.first().map_or(0, |image| image.layer.bytes)
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
-        let (spot, mut length) = self.find(offset, max)?;
-        let hole = matches!(spot, Spot::Zero);
+        let Run { hole, mut length } = self.find_hole(offset, max)?;
         while length < max && (hole || length < DATA_JOINED) {
-            let (next, more) = self.find(offset + length, max - length)?;
-            if matches!(next, Spot::Zero) != hole {
-                break;
+            // A damaged table fails the run that begins at it.
+            match self.find_hole(offset + length, max - length) {
+                Ok(next) if next.hole == hole => length += next.length,
+                _ => break,
             }
-            length += more;
         }
         Ok(Run { hole, length })
     }

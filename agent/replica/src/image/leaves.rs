@@ -2,6 +2,7 @@
 //!
 //! The file is an [`index`](super::index) of leaves. Behind them stands the hash of each whole page of 128 leaves, which
 //! tells the pages that two files have in common. Readers do not need it, and files of earlier versions lack it.
+//! In a sparse file, a region of zeroes has no leaf hashes.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
@@ -12,12 +13,35 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 
 use super::durable::{self, fault};
-use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, PLAIN, TABLE_AT, header};
+use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, PLAIN, TABLE_AT, THIN, UNKNOWN, header, is_unknown};
 use super::index_writer::publish;
+use super::regions::{self, REGION_BYTES};
 use super::tree::{self, Hash, LEAF_BYTES, Merger};
+use super::{holes, zeroes};
 
 /// The leaves whose hashes fill one page of the file: 8 MiB of disk.
 pub const PAGE_LEAVES: u64 = 128;
+
+/// The leaves of a region: half a page.
+const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
+
+/// Merges the `leaves` of a page, which begin with leaf `first`; [`UNKNOWN`] stands for zeroes. Those are replaced by
+/// their hashes, except in whole regions of a `thin` file.
+pub fn merge_page(merger: &mut Merger, disk_bytes: u64, first: u64, leaves: &mut [Hash], thin: bool) {
+    for (first, region) in (first..).step_by(REGION_LEAVES as usize).zip(leaves.chunks_mut(REGION_LEAVES as usize)) {
+        let is_whole = region.len() as u64 == REGION_LEAVES && first / REGION_LEAVES < regions::count(disk_bytes);
+        if thin && is_whole && is_unknown(region) {
+            merger.push_subtree(zeroes::region(first / REGION_LEAVES), REGION_LEAVES);
+            continue;
+        }
+        for (leaf, hash) in (first..).zip(region) {
+            if *hash == UNKNOWN {
+                *hash = zeroes::node(disk_bytes, LEAF_BYTES, leaf);
+            }
+            merger.push(*hash);
+        }
+    }
+}
 
 /// How many pages of a disk have a hash: the whole ones, unless one is the whole disk, whose hash is the root.
 pub const fn hashed_pages(disk_bytes: u64) -> u64 {
@@ -57,6 +81,7 @@ pub struct LeafWriter {
     file: File,
     path: PathBuf,
     disk_bytes: u64,
+    thin: bool,
     merger: Merger,
     /// The hashes of the pages that the file had before, and that of the page which comes next.
     before: Option<PageHashes>,
@@ -66,12 +91,15 @@ pub struct LeafWriter {
 }
 
 impl LeafWriter {
-    /// Begins the file at `path`. It is made of the file `spare`, if that has leaf hashes of a disk of this size.
-    pub fn create(path: &Path, disk_bytes: u64, spare: &Path) -> Result<Self, Refusal> {
+    /// Begins the file at `path`, sparse if it is `thin`. It is made of the file `spare`, if that is of the same kind and
+    /// of a disk of this size.
+    pub fn create(path: &Path, disk_bytes: u64, thin: bool, spare: &Path) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         // A copy of the replica may have a link to it.
         let is_alone = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
-        let fits = |old: &HashIndex| is_alone && old.node_bytes() == LEAF_BYTES && old.disk_bytes() == disk_bytes;
+        let fits = |old: &HashIndex| {
+            is_alone && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
+        };
         let mut before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(PageHashes::of);
         let file = if before.is_some() {
             // Durably, or a power cut could leave a spare whose pages are not what their hashes say.
@@ -84,7 +112,7 @@ impl LeafWriter {
         };
         let next_before = before.as_mut().and_then(Iterator::next);
         let (merger, leaves, pages) = Default::default();
-        Ok(Self { file, path: path.to_owned(), disk_bytes, merger, before, next_before, leaves, pages })
+        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, before, next_before, leaves, pages })
     }
 
     /// Passes over the next page if the file already has one with this hash there; whether it did.
@@ -96,17 +124,25 @@ impl LeafWriter {
         is_same
     }
 
-    /// Writes the next page, which is short only at the disk's end.
-    pub fn write(&mut self, leaves: &[Hash]) -> Result<(), Refusal> {
-        let first = self.merger.pushed();
-        let mut written = self.leaves.write(&self.file, TABLE_AT + first * HASH_BYTES, leaves.as_flattened());
+    /// Writes the next page, which is short only at the disk's end; [`UNKNOWN`] stands for zeroes.
+    pub fn write(&mut self, leaves: &mut [Hash]) -> Result<(), Refusal> {
+        let (first, mut written) = (self.merger.pushed(), Ok(()));
         if first / PAGE_LEAVES < hashed_pages(self.disk_bytes) {
-            let (at, hash) = (place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES), tree::merged(leaves));
-            written = written.and_then(|()| self.pages.write(&self.file, at, &hash));
+            let mut page = Merger::default();
+            merge_page(&mut page, self.disk_bytes, first, leaves, self.thin);
+            let (at, hash) =
+                (place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
+            written = self.pages.write(&self.file, at, &hash);
             self.end_page(hash);
         } else {
-            leaves.iter().for_each(|hash| self.merger.push(*hash));
+            merge_page(&mut self.merger, self.disk_bytes, first, leaves, self.thin);
         }
+        let (at, bytes) = (TABLE_AT + first * HASH_BYTES, leaves.as_flattened());
+        let written = written.and_then(|()| match (is_unknown(leaves), &self.before) {
+            (true, None) => Ok(()),
+            (true, Some(_)) => holes::punch(&self.file, at, bytes.len() as u64),
+            (false, _) => self.leaves.write(&self.file, at, bytes),
+        });
         written.map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
@@ -120,9 +156,14 @@ impl LeafWriter {
         durable::step("write hashes")
             .and_then(|()| self.leaves.flush(&self.file))
             .and_then(|()| self.pages.flush(&self.file))
+            .and_then(|()| self.file.set_len(place_of_page_hash(self.disk_bytes, hashed_pages(self.disk_bytes))))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))?;
         let root = Root(self.merger.finish(true).unwrap_or_default());
-        publish(&self.file, &self.path, &header(PLAIN, LEAF_BYTES, self.disk_bytes, Some(root)))?;
+        publish(
+            &self.file,
+            &self.path,
+            &header(if self.thin { THIN } else { PLAIN }, LEAF_BYTES, self.disk_bytes, Some(root)),
+        )?;
         Ok(root)
     }
 }

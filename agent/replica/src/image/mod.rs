@@ -12,11 +12,14 @@
 //! allowed. Only [`tree`], [`compare`] and [`skip`] never do. Nothing here knows of sessions, VMs' states or points.
 
 pub mod change_set;
-mod clusters;
+pub(crate) mod clusters;
 pub mod compare;
+pub(crate) mod digest;
 pub mod durable;
 pub mod extent;
 mod file;
+mod hashes;
+pub(crate) mod holes;
 pub mod index;
 mod index_folder;
 mod index_parts;
@@ -27,16 +30,17 @@ pub(crate) mod leaves;
 pub mod nbd;
 mod nbd_handshake;
 mod nbd_reply;
-mod pieces;
+pub(crate) mod pieces;
 pub mod qcow2;
 pub mod qemu;
-mod regions;
+pub(crate) mod regions;
 pub mod scan;
 pub mod skip;
 pub mod source;
 pub mod tree;
 mod unpack;
 pub(crate) mod wait;
+pub mod zeroes;
 
 #[cfg(test)]
 mod change_set_test;
@@ -60,6 +64,7 @@ pub use index::{HashIndex, IndexWriter};
 pub use index_folder::IndexFolder;
 pub use index_update::IndexUpdate;
 pub use nbd::Export;
+pub use regions::{data_bytes, index_bytes};
 pub use scan::{Baseline, Delta, ExtentSink, ScanReport, scan, scan_ranges, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
 pub use source::{Readable, Run, Source};

@@ -22,7 +22,7 @@ const READ_BYTES: usize = 512 << 10;
 /// The longest hole in one piece, where whole regions are wanted: what is found out of it is some kilobytes.
 const HOLE_BYTES: u64 = 128 << 20;
 
-/// Threads that read and work on pieces: guests want the other processors.
+/// Threads that read and work on pieces, unless somebody waits for the pass: guests want the other processors.
 const WORKERS: usize = 2;
 
 /// Pieces beside those that are worked on: done before their turn, or just being taken. With them a pass holds 2 MiB.
@@ -32,7 +32,7 @@ const SPARE: usize = 2;
 const THREADS_FROM: u64 = 8 << 20;
 
 /// A piece of a disk: its bytes, or `None` for a hole.
-pub(super) struct Piece<'a> {
+pub(crate) struct Piece<'a> {
     pub offset: u64,
     pub length: u64,
     pub data: Option<&'a [u8]>,
@@ -98,13 +98,25 @@ pub(super) fn pieces<T: Send>(
     work: Work<'_, T>,
     each: Each<'_, T>,
 ) -> Result<(), Refusal> {
+    pieces_on(WORKERS, content, ranges, regions, work, each)
+}
+
+/// As [`pieces`], on up to `workers` threads.
+pub(crate) fn pieces_on<T: Send>(
+    workers: usize,
+    content: &dyn Readable,
+    ranges: &[Range<u64>],
+    regions: bool,
+    work: Work<'_, T>,
+    each: Each<'_, T>,
+) -> Result<(), Refusal> {
     if ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum::<u64>() < THREADS_FROM {
         return one_by_one(content, Runs::new(ranges, regions), work, each);
     }
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let (filled, come) = channel();
     let (used, empty) = channel();
-    let workers = processors.min(WORKERS);
+    let workers = processors.min(workers);
     for _ in 0..workers + SPARE {
         _ = used.send(Vec::new());
     }

@@ -1,19 +1,21 @@
 //! The regions of a sender's index: the hash of each, and which parts of it were holes when the index was written.
 //!
-//! With the hashes of regions the root of a disk of 100 GiB follows from one megabyte instead of 800. The hash of zeroes
-//! depends on where they are, so that of a hole has to be computed: for a thin disk of terabytes that takes minutes. It is
-//! done once. A region that is one hole has no hashes of blocks; of any other the holes among its leaves are marked.
+//! With the hashes of regions the root of a disk of 100 GiB follows from one megabyte instead of 800. A region that is
+//! one hole has no hashes of blocks; of any other the holes among its leaves are marked.
 //! Whoever patches the index of a region takes its hash and its marks away.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::index::TABLE_AT;
+use landfall_proto::Refusal;
+
+use super::index::{HASH_BYTES, TABLE_AT};
+use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
 
 /// The bytes of a region: as many leaves as a word has bits.
-pub(super) const REGION_BYTES: u64 = LEAF_BYTES * 64;
+pub(crate) const REGION_BYTES: u64 = LEAF_BYTES * 64;
 /// The blocks of a region.
 pub(super) const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
 /// What a region takes in the table: its hash and its marks.
@@ -89,13 +91,31 @@ pub(super) const fn place(number: u64) -> u64 {
 }
 
 /// How many regions of a disk have an entry: the whole ones, and none where there would be one, whose hash is the root.
-pub(super) const fn count(disk_bytes: u64) -> u64 {
+pub(crate) const fn count(disk_bytes: u64) -> u64 {
     if disk_bytes > REGION_BYTES { disk_bytes / REGION_BYTES } else { 0 }
 }
 
 /// What the table of a disk takes.
 pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
     (count(disk_bytes) * ENTRY_BYTES).next_multiple_of(PAGE)
+}
+
+/// What an index of a disk of `disk_bytes` takes, if its data lies in regions of `data_bytes` together.
+pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
+    TABLE_AT + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
+}
+
+/// The bytes of those regions of `content` that are not one hole. Reads no data. Blocks.
+pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
+    let (mut at, mut data) = (0, 0);
+    while at < content.bytes() {
+        let run = content.run_at(at, content.bytes() - at)?;
+        let is_hole = run.hole && run.length >= REGION_BYTES;
+        let length = if run.hole { (run.length / REGION_BYTES).max(1) } else { run.length.div_ceil(REGION_BYTES) };
+        at += length * REGION_BYTES;
+        data += if is_hole { 0 } else { length * REGION_BYTES };
+    }
+    Ok(data.min(content.bytes()))
 }
 
 /// Writes a table in order.

@@ -9,8 +9,8 @@
 //!
 //! Where it is known what was written since the baseline, only that is read ([`scan_ranges`]).
 //!
-//! Holes are hashed without reading, and what was one at the scan before is not even hashed: a thin disk costs what is on
-//! it. Everything here blocks.
+//! Holes are not read, and whole regions of them are not hashed ([`zeroes`]): a thin disk costs what is on it.
+//! Everything here blocks.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use super::index_update::IndexUpdate;
 use super::pieces::{Piece, pieces};
 use super::regions::{REGION_BLOCKS, REGION_BYTES, Region};
 use super::source::Readable;
-use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, is_zero};
+use super::zeroes;
 
 /// Where changed extents go, in order of disk and offset.
 pub trait ExtentSink {
@@ -89,9 +90,7 @@ pub fn scan(
     }
     let mut out = Coalescer { disk, pending: None, sink };
     let (mut read_bytes, mut changed_bytes) = (0, 0);
-    let work = |piece: &Piece<'_>| {
-        piece.regions().map(|region| find_out(&region, baseline, bytes)).collect::<Result<Vec<_>, _>>()
-    };
+    let work = |piece: &Piece<'_>| find_out(piece, baseline, bytes, Expect::Same);
     pieces(content, std::slice::from_ref(&(0..bytes)), writer.is_sparse(), &work, &mut |piece, found| {
         read_bytes += piece.data.map_or(0, |data| data.len() as u64);
         for (region, found) in piece.regions().zip(found) {
@@ -156,9 +155,7 @@ pub fn scan_ranges(
 ) -> Result<Delta, Refusal> {
     let (bytes, baseline) = (content.bytes(), Baseline::Index(update.index()));
     let (mut out, mut delta) = (Coalescer { disk, pending: None, sink }, Delta::default());
-    let work = |piece: &Piece<'_>| {
-        piece.regions().map(|region| find_out(&region, baseline, bytes)).collect::<Result<Vec<_>, _>>()
-    };
+    let work = |piece: &Piece<'_>| find_out(piece, baseline, bytes, Expect::Changed);
     pieces(content, ranges, true, &work, &mut |piece, found| {
         delta.read_bytes += piece.data.map_or(0, |data| data.len() as u64);
         for (region, found) in piece.regions().zip(found) {
@@ -232,41 +229,40 @@ enum Found {
     Leaves(Vec<Hashed>),
 }
 
-fn find_out(piece: &Piece<'_>, baseline: Baseline<'_>, disk_bytes: u64) -> Result<Found, Refusal> {
-    if piece.data.is_none() && piece.length == REGION_BYTES {
-        let was_hole = match baseline {
-            Baseline::Index(index) if index.disk_bytes() == disk_bytes => region_hash(index, piece.offset)?,
-            Baseline::Index(_) => None,
-            // What is guessed by may be wrong, and is found right by hashing.
-            Baseline::None | Baseline::Guess(_) | Baseline::Zeroes => Some(zero_region(disk_bytes, piece.offset)),
-        };
-        if let Some(hash) = was_hole {
-            return Ok(Found::Hole(hash));
-        }
-    }
-    hash_leaves(piece, baseline, disk_bytes).map(Found::Leaves)
+/// What most of a pass is expected to be. A leaf is compared in a third of the time that its blocks take, but a changed
+/// one is then hashed twice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expect {
+    Same,
+    Changed,
 }
 
-/// The hash of the region at `offset`, where the index says that all of it was a hole.
-fn region_hash(index: &HashIndex, offset: u64) -> Result<Option<Hash>, Refusal> {
-    let region = index.region(offset / REGION_BYTES)?;
+/// What is found out of each region of a piece.
+fn find_out(piece: &Piece<'_>, baseline: Baseline<'_>, disk_bytes: u64, expect: Expect) -> Result<Vec<Found>, Refusal> {
+    let count = if piece.data.is_none() { piece.length / REGION_BYTES } else { 0 };
+    let mut holes = baseline.holes(piece.offset / REGION_BYTES, count)?.into_iter();
+    let found = |region: Piece<'_>| match holes.next().flatten() {
+        Some(hash) => Ok(Found::Hole(hash)),
+        None => hash_leaves(&region, baseline, disk_bytes, expect).map(Found::Leaves),
+    };
+    piece.regions().map(found).collect()
+}
+
+/// The hash of region `number` of a sender's index, if its entry says that all of it was a hole.
+fn hole_hash(index: &HashIndex, number: u64, region: &Region) -> Result<Option<Hash>, Refusal> {
     if region.hole_hash().is_some() || region.holes != u64::MAX {
         return Ok(region.hole_hash());
     }
     // It became one in parts: from now on it has a hash of its own.
-    Ok(Some(tree::merged(&index.read(offset / BLOCK_BYTES, REGION_BLOCKS)?)))
+    Ok(Some(tree::merged(&index.read(number * REGION_BLOCKS, REGION_BLOCKS)?)))
 }
 
-/// The hash of a region of zeroes.
-fn zero_region(disk_bytes: u64, offset: u64) -> Hash {
-    let mut merger = Merger::default();
-    for at in (offset..offset + REGION_BYTES).step_by(LEAF_BYTES as usize) {
-        merger.push(tree::zero_hash(disk_bytes, at, LEAF_BYTES));
-    }
-    merger.finish(false).unwrap_or_default()
-}
-
-fn hash_leaves(piece: &Piece<'_>, baseline: Baseline<'_>, disk_bytes: u64) -> Result<Vec<Hashed>, Refusal> {
+fn hash_leaves(
+    piece: &Piece<'_>,
+    baseline: Baseline<'_>,
+    disk_bytes: u64,
+    expect: Expect,
+) -> Result<Vec<Hashed>, Refusal> {
     let known = baseline.read(piece, disk_bytes)?;
     let region = match baseline {
         Baseline::Index(index) if piece.data.is_none() && index.disk_bytes() == disk_bytes => {
@@ -279,7 +275,8 @@ fn hash_leaves(piece: &Piece<'_>, baseline: Baseline<'_>, disk_bytes: u64) -> Re
         let from = (leaf.offset / BLOCK_BYTES - first) as usize;
         let to = ((leaf.offset + leaf.length).div_ceil(BLOCK_BYTES) - first) as usize;
         let old = known[from.min(known.len())..to.min(known.len())].to_vec();
-        let unchanged = leaf.unchanged(&old, region.has_hole(leaf.offset), disk_bytes);
+        let is_tried = expect == Expect::Same || leaf.data.is_none();
+        let unchanged = is_tried.then(|| leaf.unchanged(&old, region.has_hole(leaf.offset), disk_bytes)).flatten();
         let new = if unchanged.is_some() { Vec::new() } else { block_hashes(&leaf, disk_bytes) };
         Hashed { old, unchanged, new }
     };
@@ -287,6 +284,23 @@ fn hash_leaves(piece: &Piece<'_>, baseline: Baseline<'_>, disk_bytes: u64) -> Re
 }
 
 impl Baseline<'_> {
+    /// For `count` regions from `first` on, which are holes now: the hash of each that is no change.
+    fn holes(&self, first: u64, count: u64) -> Result<Vec<Option<Hash>>, Refusal> {
+        let numbers = first..first + count;
+        // What is guessed by may be wrong.
+        let Self::Index(index) = self else { return Ok(numbers.map(|number| Some(zeroes::region(number))).collect()) };
+        if index.has_table() {
+            let table = index.regions(first, count)?;
+            return numbers.zip(&table).map(|(number, region)| hole_hash(index, number, region)).collect();
+        }
+        let mut until = first;
+        let hole = |number| {
+            until = if until > number { until } else { number + index.zero_regions(number)? };
+            Ok((number < until).then(|| zeroes::region(number)))
+        };
+        numbers.map(hole).collect()
+    }
+
     /// The hashes of a piece's blocks; fewer where it says nothing of them.
     fn read(&self, piece: &Piece<'_>, disk_bytes: u64) -> Result<Vec<Hash>, Refusal> {
         let (Self::Index(index) | Self::Guess(index)) = self else { return Ok(Vec::new()) };
@@ -306,13 +320,6 @@ impl Baseline<'_> {
             Self::Index(_) => old != Some(hash),
         }
     }
-}
-
-/// What data is compared with: the C library compares with the widest instructions that there are, at any opt-level.
-static ZEROES: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
-
-fn is_zero(data: &[u8]) -> bool {
-    data.chunks(ZEROES.len()).all(|part| part == &ZEROES[..part.len()])
 }
 
 /// Joins neighbouring changed blocks to extents.

@@ -16,8 +16,8 @@ use landfall_proto::refusal::{Class, quoted};
 
 use super::durable::fault;
 use super::file::{Image, ImageFormat};
+use super::holes;
 pub use super::layers::Layers;
-use super::layers::raw_run;
 use super::nbd::{self, Export, Nbd};
 use super::qemu::{self, Server};
 use super::skip::FileStamp;
@@ -152,7 +152,7 @@ impl Readable for Source {
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
         match &self.form {
-            Form::Raw { file, sparse: true } => raw_run(file, &self.path, offset, max),
+            Form::Raw { file, sparse: true } => holes::run_at(file, &self.path, offset, max),
             Form::Raw { sparse: false, .. } => Ok(Run { hole: false, length: max }),
             Form::Qcow2(layers) => layers.run_at(offset, max),
             Form::View(view) | Form::Served { view, .. } => view.run_at(offset, max),

@@ -50,9 +50,15 @@ pub fn data_hash(disk_bytes: u64, offset: u64, data: &[u8]) -> Hash {
     blake3::Hasher::new().set_input_offset(offset).update(data).finalize_non_root()
 }
 
+static ZEROES: [u8; LEAF_BYTES as usize] = [0; LEAF_BYTES as usize];
+
+/// Whether `data` is all zeroes. The C library compares with the widest instructions, at any opt-level.
+pub(crate) fn is_zero(data: &[u8]) -> bool {
+    data.chunks(ZEROES.len()).all(|part| part == &ZEROES[..part.len()])
+}
+
 /// The hash of an aligned node of zeroes, at most one leaf long.
 pub fn zero_hash(disk_bytes: u64, offset: u64, length: u64) -> Hash {
-    static ZEROES: [u8; LEAF_BYTES as usize] = [0; LEAF_BYTES as usize];
     data_hash(disk_bytes, offset, &ZEROES[..length.min(LEAF_BYTES) as usize])
 }
 

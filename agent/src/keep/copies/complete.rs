@@ -68,7 +68,13 @@ impl Receiver {
         let state = self.node.state();
         let settings = || self.node.state().resolved_settings();
         let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());
-        let _place = primary.map(|primary| self.applying.enter(&primary, || settings().apply_vm_limit));
+        // Waiting behind other replicas is no stall.
+        let pulse = self.replicas.pulse(vm);
+        let limit = || {
+            pulse.beat();
+            settings().apply_vm_limit
+        };
+        let _place = primary.map(|primary| self.applying.enter(&primary, limit));
         store.set_disks_at_once(settings().apply_disk_limit);
         let point = store.commit()?;
         self.replicas.listed(vm, store);

@@ -4,7 +4,9 @@
 //! that the authorization table allows; each change set is checked against both again before it is acknowledged.
 
 mod barred;
+mod landing;
 mod refusing;
+mod working;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +16,10 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::frame;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
-use landfall_proto::level::Level;
+use landfall_proto::level::Form;
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
-use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
+use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
@@ -30,6 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use self::barred::{failed_over, stopped};
+use self::working::Working;
 use crate::keep::copies::passing::Passing;
 use crate::keep::copies::{Pending, keep};
 use crate::keep::replicas::applying::Applying;
@@ -42,19 +45,13 @@ use crate::node::assignment;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::peers;
-use landfall_api::events::Happening;
-use landfall_replica::folder::{Begun, Epochs, ReplicaState, ReplicaStore};
-use landfall_replica::image::extent;
-use landfall_replica::pack::Unpacker;
+use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
 
 /// How long an opener may take to say what it wants.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a session waits for this node to apply an assignment that the opener has seen already.
 const CATCH_UP: Duration = Duration::from_secs(2);
-
-/// The first level at which nodes recognise the content of a renamed disk.
-const FOLLOWS_NAMES: Level = Level(2);
 
 /// Frames between the network and the disk of one session, 4 MiB at most: the network has a window of its own.
 const FRAMES_AHEAD: usize = 4;
@@ -133,7 +130,14 @@ impl Receiver {
         match (hello, caller.as_ref()) {
             (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if allowed => {
                 let asking = Asking { cap, key: member.key, vm, epoch, sender: sender_epoch };
-                let admitted = Box::pin(self.admit(asking, disks, known)).await;
+                let working = Working::new(&self.replicas, vm, link);
+                let mut admitting = Box::pin(self.admit(asking, disks, known));
+                let admitted = loop {
+                    tokio::select! {
+                        admitted = &mut admitting => break admitted,
+                        () = working.due() => frame::send(&mut send, &Welcome::Working(Form), most).await?,
+                    }
+                };
                 let (admitted, welcome) = match admitted {
                     Ok(pair) => pair,
                     Err(welcome) => {
@@ -146,7 +150,7 @@ impl Receiver {
                     }
                 };
                 frame::send(&mut send, &welcome, most).await?;
-                self.take(admitted, send, receive).await
+                self.take(admitted, &working, send, receive).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
                 let asked = transfer::CopyOrder { to: member.id, vm, epoch };
@@ -251,6 +255,7 @@ impl Receiver {
     async fn take(
         &self,
         admitted: Admitted,
+        working: &Working<'_>,
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
@@ -281,7 +286,10 @@ impl Receiver {
             }
         };
         let writing = async {
-            while let Some(answer) = answers.recv().await {
+            while let Some(answer) = tokio::select! {
+                answer = answers.recv() => answer,
+                () = working.due() => Some(DataAnswer::Working(Form)),
+            } {
                 let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
                 let frame = frame::encode(&answer, most)?;
                 self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
@@ -311,105 +319,6 @@ impl Receiver {
             earlier.send_replace(true);
         }
         replaced
-    }
-
-    /// Works off the requests of one session on a thread that may block.
-    fn land(
-        &self,
-        handle: &Handle,
-        admitted: &Admitted,
-        mut requests: mpsc::Receiver<DataRequest>,
-        answers: &mpsc::Sender<DataAnswer>,
-    ) {
-        let (mut receiving, mut unpacker) = (false, Unpacker::default());
-        let (node, pending) = (self.node.clone(), self.pending.clone());
-        let mut passing = Passing::new(node, pending, handle.clone(), admitted.vm, admitted.epochs);
-        while let Some(request) = requests.blocking_recv() {
-            let request = unpacker.whole(request);
-            let content = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
-            let answer = match request.and_then(|request| self.land_one(handle, admitted, &mut passing, request)) {
-                Ok(answer) => {
-                    if content && !receiving {
-                        receiving = true;
-                        self.tell_receiving(admitted);
-                    }
-                    if matches!(answer, Some(DataAnswer::Acknowledged { .. })) {
-                        self.replicas.record_staging(admitted.vm, None);
-                    }
-                    answer
-                }
-                Err(refusal) => {
-                    tracing::info!(vm = %admitted.vm, %refusal, "change set refused");
-                    self.replicas.record_staging(admitted.vm, Some(&refusal));
-                    Some(self.refusal_of(admitted, refusal))
-                }
-            };
-            if let Some(answer) = answer {
-                let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
-                if answers.blocking_send(answer).is_err() || last {
-                    return;
-                }
-            }
-        }
-    }
-
-    /// Reports a session's first content, once: from now on the replica catches up with its primary.
-    fn tell_receiving(&self, admitted: &Admitted) {
-        let Admitted { vm, epochs, primary, .. } = admitted;
-        let message = format!("{} receives the replica of {vm} from {primary}", self.node.name);
-        let event = Happening::info("replica_receiving", message).vm(*vm).node(&self.node.name);
-        self.node.events.record(event.with("epoch", &epochs.assignment));
-    }
-
-    fn land_one(
-        &self,
-        handle: &Handle,
-        admitted: &Admitted,
-        passing: &mut Passing,
-        request: DataRequest,
-    ) -> Result<Option<DataAnswer>, Refusal> {
-        let Admitted { vm, epochs, store, .. } = admitted;
-        let mut store = self.thawed(handle, *vm, store);
-        match request {
-            // Copies of an older version would take the disk for a new one, of which everything comes.
-            DataRequest::Compare { disk, .. } if store.is_renamed(&disk) && self.node.state().level < FOLLOWS_NAMES => {
-                Ok(Some(DataAnswer::Hashes(Vec::new())))
-            }
-            DataRequest::Compare { disk, node_bytes, first, count } => {
-                store.hashes(&disk, node_bytes, first, count).map(|hashes| Some(DataAnswer::Hashes(hashes)))
-            }
-            DataRequest::Fill(extent) => {
-                store.fill(epochs, &extent)?;
-                self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
-                Ok(None)
-            }
-            DataRequest::Begin(set) => {
-                self.check(admitted)?;
-                let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
-                let set = ChangeSet { stays, ..set };
-                match store.begin(epochs, &set)? {
-                    Begun::Staging(0) => passing.begin(&store, &set),
-                    Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),
-                }
-                Ok(Some(DataAnswer::Go))
-            }
-            DataRequest::Extent(extent) => {
-                store.append(epochs, &extent)?;
-                self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
-                passing.extent(extent);
-                Ok(None)
-            }
-            DataRequest::End { extents } => {
-                let begun = Instant::now();
-                passing.end(extents);
-                store.finish(epochs, extents)?;
-                let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
-                let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted))?;
-                let confirmed = handle.block_on(self.confirmed.ensure(&self.node));
-                Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
-            }
-            DataRequest::FillPacked(_) | DataRequest::ExtentPacked(_) | DataRequest::Bye => Ok(None),
-        }
     }
 
     /// What is committed of the replica of a session.

@@ -39,6 +39,7 @@ use crate::keep::replicas::spacing::Spacing;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
+use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
 use landfall_replica::image::durable;
 
@@ -74,6 +75,7 @@ pub struct Replicas {
     /// Replicas that are unregistered but may still be in an outdated list of the VM service.
     let_go: Arc<Mutex<BTreeSet<VmId>>>,
     unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
+    pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
     spacing: Spacing,
     pub(crate) proving: Proving,
     pub(crate) obstacles: Obstacles,
@@ -107,6 +109,7 @@ impl Replicas {
             readers: Arc::default(),
             let_go: Arc::default(),
             unread: Arc::default(),
+            pulses: Arc::default(),
             spacing: Spacing::default(),
             proving: Proving::default(),
             obstacles: Obstacles::default(),
@@ -141,12 +144,22 @@ impl Replicas {
     async fn opened(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
-        let wants = Arc::new(Committed::of(&self.node, vm));
+        let wants = Arc::new(Committed::of(&self.node, vm, self.pulse(vm)));
         blocking(move || match acknowledged {
             true => ReplicaStore::open_acknowledged(&folder, vm, wants),
             false => ReplicaStore::open_wanted(&folder, vm, wants),
         })
         .await
+    }
+
+    /// The progress of long work on the store of a replica that is kept here.
+    pub fn pulse(&self, vm: VmId) -> Pulse {
+        self.pulses.lock().entry(vm).or_default().clone()
+    }
+
+    /// How often that work has made progress; 0 for any other VM.
+    pub fn beats(&self, vm: VmId) -> u64 {
+        self.pulses.lock().get(&vm).map_or(0, Pulse::beats)
     }
 
     /// Whether the committed state says that this node has acknowledged a point of `replica`, and so must have one.
@@ -187,6 +200,7 @@ impl Replicas {
         self.shut.lock().remove(&vm);
         self.unstaged.lock().remove(&vm);
         self.unlisted.lock().remove(&vm);
+        self.pulses.lock().remove(&vm);
         self.spacing.forget(vm);
     }
 

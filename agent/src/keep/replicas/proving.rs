@@ -88,8 +88,10 @@ impl Replicas {
             let vm = replica.vm.id;
             let examined = blocking(move || {
                 let mut paced = Paced::new(pace, Waits(Instant::now()));
-                pinned.examine(&mut |read| {
-                    seen.read.store(read, Ordering::Relaxed);
+                let mut read = 0;
+                pinned.examine(&mut |done, data| {
+                    seen.read.store(done, Ordering::Relaxed);
+                    read += data;
                     paced.wait(read, &|| looks.is_wanted(vm, pace))
                 })
             })
@@ -186,20 +188,20 @@ struct Paced<T> {
     time: T,
     /// How long it paused for other work. It does not catch up on that time.
     stood: Duration,
-    looked: u64,
+    looked: Option<u64>,
 }
 
 impl<T: Elapsing> Paced<T> {
     fn new(pace: Pace, time: T) -> Self {
-        Self { pace, time, stood: Duration::ZERO, looked: 0 }
+        Self { pace, time, stood: Duration::ZERO, looked: None }
     }
 
     /// Waits until the byte `read` is due. Blocks.
     fn wait(&mut self, read: u64, wanted: &dyn Fn() -> Wanted) -> Result<(), Refusal> {
-        if read < self.looked + PACE_BYTES {
+        if self.looked.is_some_and(|looked| read < looked + PACE_BYTES) {
             return Ok(());
         }
-        self.looked = read;
+        self.looked = Some(read);
         loop {
             match wanted() {
                 Wanted::Never => {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
+use landfall_proto::level::Level;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
 use crate::node::Node;
+use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 
 /// How long after its start a node without the committed state drops no point: longer than an election takes. After
@@ -19,11 +21,12 @@ pub(super) struct Committed {
     consensus: Consensus,
     vm: VmId,
     since: Instant,
+    pulse: Pulse,
 }
 
 impl Committed {
-    pub(super) fn of(node: &Node, vm: VmId) -> Self {
-        Self { consensus: node.consensus.clone(), vm, since: node.since }
+    pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse) -> Self {
+        Self { consensus: node.consensus.clone(), vm, since: node.since, pulse }
     }
 }
 
@@ -36,5 +39,13 @@ impl Wants for Committed {
         let tested = state.vm(self.vm).test.map(|test| test.point.sequence);
         let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
         tested == Some(sequence) || promoted == Some(sequence)
+    }
+
+    fn level(&self) -> Level {
+        self.consensus.state().level
+    }
+
+    fn pulse(&self) -> Pulse {
+        self.pulse.clone()
     }
 }

@@ -3,6 +3,7 @@
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{Epoch, MemberId, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::{CopyAnswer, CopyRequest};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
@@ -76,24 +77,13 @@ impl Given<'_> {
                 Ok(CopyAnswer::Files(listing))
             }
             CopyRequest::Read { file, offset, length } => {
-                let mut source = self.source.take().ok_or_else(not_listed)?;
-                let (source, piece) = blocking(move || {
-                    let piece = source.read(&file, offset, length)?;
-                    Ok((source, piece))
-                })
-                .await?;
-                self.source = Some(source);
-                Ok(CopyAnswer::Piece(piece))
+                self.read(move |source| source.read(&file, offset, length).map(CopyAnswer::Piece)).await
             }
             CopyRequest::Digests { file, offset, count } => {
-                let mut source = self.source.take().ok_or_else(not_listed)?;
-                let (source, digests) = blocking(move || {
-                    let digests = source.digests(&file, offset, count)?;
-                    Ok((source, digests))
-                })
-                .await?;
-                self.source = Some(source);
-                Ok(CopyAnswer::Digests(digests))
+                self.read(move |source| source.digests(&file, offset, count).map(CopyAnswer::Digests)).await
+            }
+            CopyRequest::Runs { file, offset, .. } => {
+                self.read(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(Form, runs))).await
             }
             CopyRequest::Complete => {
                 let replica = self.held()?;
@@ -106,6 +96,17 @@ impl Given<'_> {
                 }
             }
         }
+    }
+
+    /// Answers from the files of the last listing.
+    async fn read(
+        &mut self,
+        read: impl FnOnce(&mut CopySource) -> Result<CopyAnswer, Refusal> + Send + 'static,
+    ) -> Result<CopyAnswer, Refusal> {
+        let mut source = self.source.take().ok_or_else(not_listed)?;
+        let (answer, source) = blocking(move || Ok((read(&mut source)?, source))).await?;
+        self.source = Some(source);
+        Ok(answer)
     }
 
     /// The replica, as long as this node holds it at the session's epoch and the asker is to copy it.

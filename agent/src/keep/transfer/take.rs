@@ -12,9 +12,10 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::VmId;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::ProofFigures;
 use landfall_proto::message::data::{
-    CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello,
+    CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello, RUNS_MAX,
 };
 use landfall_proto::model::Replica;
 use landfall_proto::refusal::Class;
@@ -31,6 +32,7 @@ use crate::node::targets::data_target;
 use landfall_api::events::Happening;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::{Import, Manifest, Similar};
+use landfall_replica::image::Ranges;
 
 /// Pieces that are asked for ahead of their answers: 8 MiB in flight.
 const PIECES_AHEAD: usize = 16;
@@ -72,8 +74,7 @@ impl Copying<'_> {
         copy.send(&Hello::Copy { vm, epoch: replica.epoch }).await?;
         let mut import = self.passes(&mut copy).await?;
         let froze = node.outside.clock.now();
-        let listing = copy.list(true).await?;
-        import = copy.beside(move || import.again(listing).map(|()| import)).await?;
+        import = copy.again(import, true).await?;
         import = copy.fetch(import).await?;
         let bytes = import.received();
         let damaged = copy.beside(move || import.finish()).await?;
@@ -144,7 +145,8 @@ impl Copying<'_> {
             }
             Ok(import)
         };
-        let mut import = copy.beside(begun).await?;
+        let import = copy.beside(begun).await?;
+        let mut import = copy.skip_holes(import).await?;
         if !anew {
             for similar in import.similar(&theirs) {
                 import = copy.compare(import, similar).await?;
@@ -164,8 +166,7 @@ impl Copying<'_> {
                 return Ok(import);
             }
             (pass, before) = (pass + 1, import.received());
-            let listing = copy.list(false).await?;
-            import = copy.beside(move || import.again(listing).map(|()| import)).await?;
+            import = copy.again(import, false).await?;
         }
     }
 
@@ -261,18 +262,52 @@ impl Copy {
         Manifest::decode(&bytes, Path::new(MANIFEST))
     }
 
+    /// Begins the next pass.
+    async fn again(&mut self, mut import: Import, freeze: bool) -> Result<Import, Refusal> {
+        let listing = self.list(freeze).await?;
+        let import = self.beside(move || import.again(listing).map(|()| import)).await?;
+        self.skip_holes(import).await
+    }
+
+    /// Finds out where the large files of a pass have holes, if the holder can tell.
+    async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
+        if self.session.link.level() < Level(4) {
+            return Ok(import);
+        }
+        for (file, bytes) in import.large_files() {
+            let (mut data, mut next) = (Ranges::new(bytes), Some(0));
+            while let Some(offset) = next {
+                let runs = match self.ask(&CopyRequest::Runs { form: Form, file: file.clone(), offset }).await? {
+                    CopyAnswer::Runs(_, runs)
+                        if runs.iter().all(|(start, end)| start < end && offset < *end && *end <= bytes) =>
+                    {
+                        runs
+                    }
+                    other => return Err(unexpected(other)),
+                };
+                next = runs.last().map(|(_, end)| *end).filter(|_| runs.len() >= RUNS_MAX);
+                runs.into_iter().for_each(|(start, end)| data.push(start..end));
+            }
+            import = blocking(move || import.skip_holes(&file, bytes, data).map(|()| import)).await?;
+        }
+        Ok(import)
+    }
+
     /// Finds out which pieces of one file are here already.
     async fn compare(&mut self, mut import: Import, similar: Similar) -> Result<Import, Refusal> {
-        let mut pieces = 0;
-        while pieces * DIGEST_BYTES < similar.bytes {
-            let (file, offset) = (similar.name.clone(), pieces * DIGEST_BYTES);
-            let digests = match self.ask(&CopyRequest::Digests { file, offset, count: DIGESTS_MAX }).await? {
-                CopyAnswer::Digests(digests) if (1..=DIGESTS_MAX as usize).contains(&digests.len()) => digests,
-                other => return Err(unexpected(other)),
-            };
-            pieces += digests.len() as u64;
-            let of = similar.clone();
-            import = blocking(move || import.compare(&of, &digests).map(|()| import)).await?;
+        for part in import.data_of(&similar) {
+            let mut offset = part.start;
+            while offset < part.end {
+                let count = (part.end - offset).div_ceil(DIGEST_BYTES).min(DIGESTS_MAX.into()) as u32;
+                let digests =
+                    match self.ask(&CopyRequest::Digests { file: similar.name.clone(), offset, count }).await? {
+                        CopyAnswer::Digests(digests) if (1..=count as usize).contains(&digests.len()) => digests,
+                        other => return Err(unexpected(other)),
+                    };
+                let (of, next) = (similar.clone(), offset + digests.len() as u64 * DIGEST_BYTES);
+                import = blocking(move || import.compare(&of, offset, &digests).map(|()| import)).await?;
+                offset = next;
+            }
         }
         Ok(import)
     }

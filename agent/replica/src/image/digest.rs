@@ -1,0 +1,166 @@
+//! What a holder has computed of a change set's extents, so that no byte is hashed again: the hashes of their blocks, and
+//! a cheap checksum for reading the log back.
+//!
+//! The file has no name. After a crash it is computed again from the log. Everything here blocks.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::message::data::{Content, Extent};
+
+use super::change_set::{ChangeSetReader, Counts};
+use super::durable::{fault, folder_of};
+use super::extent;
+use super::index::{BUFFER_BYTES, UNKNOWN};
+use super::tree::Hash;
+
+/// One extent, without its bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Its blocks.
+    pub blocks: Range<u64>,
+    /// Their hashes; none for zeroes.
+    pub hashes: Vec<Hash>,
+    checksum: u32,
+}
+
+impl Change {
+    /// That of a checked extent of a disk of `disk_bytes`.
+    pub fn of(extent: &Extent, disk_bytes: u64) -> Self {
+        let (first, end) = extent::block_range(extent);
+        let with_data = first..if extent::data_length(extent) > 0 { end } else { first };
+        let hashes = with_data.map(|block| extent::block_hash(extent, disk_bytes, block)).collect();
+        Self { blocks: first..end, hashes, checksum: checksum(extent) }
+    }
+
+    /// The hash of one of its blocks, [`UNKNOWN`] for zeroes.
+    pub fn hash(&self, block: u64) -> Hash {
+        self.hashes.get((block - self.blocks.start) as usize).copied().unwrap_or(UNKNOWN)
+    }
+}
+
+fn checksum(extent: &Extent) -> u32 {
+    if let Content::Data(data, _) = &extent.content { crc32fast::hash(data) } else { 0 }
+}
+
+/// Computes a digest, extent by extent.
+#[derive(Debug)]
+pub struct DigestWriter {
+    file: BufWriter<File>,
+    folder: PathBuf,
+    /// For each disk: where its changes are in the file.
+    disks: Vec<Range<u64>>,
+    counts: Counts,
+}
+
+impl DigestWriter {
+    /// Begins one for the log at `log`.
+    pub fn create(log: &Path) -> Result<Self, Refusal> {
+        let folder = folder_of(log).to_owned();
+        let file = tempfile::tempfile_in(&folder).map_err(|error| fault("create a file in", &folder, &error))?;
+        Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default() })
+    }
+
+    /// Takes the next checked extent, of a disk of `disk_bytes`.
+    pub fn push(&mut self, extent: &Extent, disk_bytes: u64) -> Result<(), Refusal> {
+        let Change { blocks, hashes, checksum } = Change::of(extent, disk_bytes);
+        let head = [blocks.start, blocks.end, hashes.len() as u64, checksum.into()].map(u64::to_le_bytes);
+        let parts = [head.as_flattened(), hashes.as_flattened()];
+        let written = parts.iter().try_for_each(|part| self.file.write_all(part));
+        written.map_err(|error| fault("write a file in", &self.folder, &error))?;
+        let (disk, end) = (usize::from(extent.disk), self.disks.last().map_or(0, |last| last.end));
+        self.disks.resize(disk + 1, end..end);
+        self.disks[disk].end += parts.iter().map(|part| part.len() as u64).sum::<u64>();
+        self.counts.extents += 1;
+        self.counts.bytes += extent::length(extent);
+        Ok(())
+    }
+
+    /// Completes it.
+    pub fn finish(self) -> Result<Digest, Refusal> {
+        let Self { file, folder, disks, counts } = self;
+        let file = file.into_inner().map_err(|error| fault("write a file in", &folder, error.error()))?;
+        Ok(Digest { file, folder, disks, counts })
+    }
+}
+
+/// The digest of a whole change set.
+#[derive(Debug)]
+pub struct Digest {
+    file: File,
+    folder: PathBuf,
+    disks: Vec<Range<u64>>,
+    /// The counts of the change set.
+    pub counts: Counts,
+}
+
+impl Digest {
+    /// Computes it from the log at `log`, which `reader` has open; `sizes` are the bytes of its disks.
+    pub fn of(log: &Path, mut reader: ChangeSetReader, sizes: &[u64], beat: &dyn Fn()) -> Result<Self, Refusal> {
+        let mut writer = DigestWriter::create(log)?;
+        while let Some(extent) = reader.next_extent()? {
+            extent::check_place(&extent, sizes)?;
+            writer.push(&extent, sizes[usize::from(extent.disk)])?;
+            beat();
+        }
+        writer.finish()
+    }
+
+    /// The changes of a disk, in order.
+    pub fn changes(&self, disk: usize) -> impl Iterator<Item = Result<Change, Refusal>> {
+        let left = self.disks.get(disk).cloned().unwrap_or_default();
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, Part { file: &self.file, left });
+        std::iter::from_fn(move || {
+            let is_left = !file.buffer().is_empty() || !file.get_ref().left.is_empty();
+            is_left.then(|| read_change(&mut file).map_err(|error| fault("read a file in", &self.folder, &error)))
+        })
+    }
+
+    /// Calls `each` with the extents of a disk from the sealed log at `log`, in order. Refuses one that is not as it was
+    /// received.
+    pub fn each_extent(
+        &self,
+        log: &Path,
+        disk: usize,
+        mut each: impl FnMut(&Extent) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let mut reader = ChangeSetReader::open_sealed(log)?.unhashed();
+        for (number, change) in self.changes(disk).enumerate() {
+            let (change, extent) =
+                (change?, if number == 0 { reader.first_of(disk as u16)? } else { reader.next_extent()? });
+            match extent.filter(|extent| checksum(extent) == change.checksum) {
+                Some(extent) => each(&extent)?,
+                None => return Err(reader.damage()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_change(file: &mut impl Read) -> io::Result<Change> {
+    let mut head = [[0; 8]; 4];
+    file.read_exact(head.as_flattened_mut())?;
+    let [first, end, count, checksum] = head.map(u64::from_le_bytes);
+    let mut hashes = vec![UNKNOWN; count.min(extent::BLOCKS_MAX) as usize];
+    file.read_exact(hashes.as_flattened_mut())?;
+    Ok(Change { blocks: first..end, hashes, checksum: checksum as u32 })
+}
+
+/// A part of a file that several threads read.
+struct Part<'a> {
+    file: &'a File,
+    left: Range<u64>,
+}
+
+impl Read for Part<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = buffer.len().min((self.left.end - self.left.start) as usize);
+        let read = self.file.read_at(&mut buffer[..most], self.left.start)?;
+        self.left.start += read as u64;
+        Ok(read)
+    }
+}

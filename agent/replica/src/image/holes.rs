@@ -1,0 +1,62 @@
+//! The holes of a file: finding them, and making them. Everything here blocks.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use landfall_proto::Refusal;
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::Errno;
+
+use super::durable::fault;
+use super::source::Run;
+
+/// The most zeroes in one write, on a file system without holes.
+const WRITE_BYTES: u64 = 1 << 20;
+
+/// Where data begins, at `offset` or later; `u64::MAX` if none follows. A file system that cannot tell has no holes.
+pub(crate) fn data_from(file: &File, offset: u64) -> io::Result<u64> {
+    match seek(file, SeekFrom::Data(offset)) {
+        Err(Errno::NXIO) => Ok(u64::MAX),
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(offset),
+        found => Ok(found?),
+    }
+}
+
+/// The next run of data, at `offset` or later. It ends at `u64::MAX` if the file system cannot tell.
+pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+    let start = data_from(file, offset)?;
+    if start == u64::MAX {
+        return Ok(None);
+    }
+    match seek(file, SeekFrom::Hole(start)) {
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(Some(start..u64::MAX)),
+        end => Ok(Some(start..end?.max(start + 1))),
+    }
+}
+
+/// Zeroes `length` bytes from `offset`, and frees their room if the file system can.
+pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
+        Err(Errno::OPNOTSUPP) => {
+            let zeroes = vec![0; length.min(WRITE_BYTES) as usize];
+            let mut steps = (0..length).step_by(WRITE_BYTES as usize);
+            steps.try_for_each(|at| file.write_all_at(&zeroes[..(length - at).min(WRITE_BYTES) as usize], offset + at))
+        }
+        other => Ok(other?),
+    }
+}
+
+/// How the bytes of `file` from `offset` on are stored.
+pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Run, Refusal> {
+    let failed = |error| fault("read", path, &error);
+    match data_from(file, offset).map_err(failed)? - offset {
+        0 => {
+            let end = next_data(file, offset).map_err(failed)?.map_or(u64::MAX, |data| data.end);
+            Ok(Run { hole: false, length: (end - offset).min(max) })
+        }
+        hole => Ok(Run { hole: true, length: hole.min(max) }),
+    }
+}

@@ -1,0 +1,184 @@
+//! The table of zeroes: the hash of each region of 4 MiB that holds nothing.
+//!
+//! BLAKE3 mixes a chunk's position into its hash, so a hole has to be hashed like data. But the result is the same for
+//! every disk, so a process computes it once. [`ZeroFile`] keeps the table through restarts, and computes it ahead.
+//!
+//! ```text
+//!   for each GiB of disk: 256 hashes; BLAKE3 of the GiB's number and these hashes
+//! ```
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::thread;
+
+use blake3::hazmat::HasherExt;
+use landfall_proto::Refusal;
+use parking_lot::{Mutex, RwLock};
+
+use super::durable::fault;
+use super::index::{HASH_BYTES, UNKNOWN};
+use super::regions::REGION_BYTES;
+use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
+
+/// The bytes of disk that one part of the file covers. Less than that is hashed sooner than a user notices.
+pub const PART_BYTES: u64 = 1 << 30;
+const PART_REGIONS: u64 = PART_BYTES / REGION_BYTES;
+const PART_FILE_BYTES: u64 = (PART_REGIONS + 1) * HASH_BYTES;
+/// The lowest priority: guests and cycles come first.
+const NICE: i32 = 19;
+
+/// By region; [`UNKNOWN`] if not computed yet. At most 32 MiB, for the largest disk.
+static TABLE: RwLock<Vec<Hash>> = RwLock::new(Vec::new());
+
+/// The hash of region `number` if it is all zeroes, in a disk of more than one region.
+pub fn region(number: u64) -> Hash {
+    // Never written, so it takes no memory.
+    static ZEROES: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; REGION_BYTES as usize]);
+    if let Some(hash) = TABLE.read().get(number as usize).filter(|hash| **hash != UNKNOWN) {
+        return *hash;
+    }
+    let hash = blake3::Hasher::new().set_input_offset(number * REGION_BYTES).update(&ZEROES).finalize_non_root();
+    enter(number, &[hash]);
+    hash
+}
+
+fn enter(first: u64, hashes: &[Hash]) {
+    let (mut table, end) = (TABLE.write(), first as usize + hashes.len());
+    if table.len() < end {
+        table.resize(end, UNKNOWN);
+    }
+    table[first as usize..end].copy_from_slice(hashes);
+}
+
+/// The hash of node `number` of `node_bytes` if it is all zeroes, in a disk of `disk_bytes`.
+pub fn node(disk_bytes: u64, node_bytes: u64, number: u64) -> Hash {
+    let (start, length) = (number * node_bytes, tree::node_length(disk_bytes, node_bytes, number));
+    if length <= LEAF_BYTES {
+        return tree::zero_hash(disk_bytes, start, length);
+    }
+    let (mut merger, mut at, end) = (Merger::default(), start, start + length);
+    while at < end {
+        if end - at >= REGION_BYTES && disk_bytes > REGION_BYTES {
+            merger.push_subtree(region(at / REGION_BYTES), REGION_BYTES / LEAF_BYTES);
+            at += REGION_BYTES;
+        } else {
+            merger.push(tree::zero_hash(disk_bytes, at, end - at));
+            at += LEAF_BYTES;
+        }
+    }
+    merger.finish(length == disk_bytes).unwrap_or_default()
+}
+
+/// A node's file of the table. It is only a cache: it is never synced, and a damaged part is computed again.
+#[derive(Debug)]
+pub struct ZeroFile {
+    file: File,
+    path: PathBuf,
+    /// Which parts it has.
+    whole: Vec<bool>,
+}
+
+impl ZeroFile {
+    /// Opens or creates the file at `path`, and loads it into this process. Blocks.
+    pub fn open(path: &Path) -> Result<Self, Refusal> {
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
+        let file = file.map_err(|error| fault("open", path, &error))?;
+        let mut part = vec![UNKNOWN; PART_REGIONS as usize + 1];
+        let mut load = |number: u64| {
+            let is_read = file.read_exact_at(part.as_flattened_mut(), number * PART_FILE_BYTES).is_ok();
+            let (hashes, checked) = part.split_at(PART_REGIONS as usize);
+            let is_whole = is_read && checked == [check(number, hashes)];
+            if is_whole {
+                enter(number * PART_REGIONS, hashes);
+            }
+            is_whole
+        };
+        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(&mut load).collect();
+        Ok(Self { file, path: path.to_owned(), whole })
+    }
+
+    /// The parts that it lacks for a disk of `disk_bytes`.
+    fn missing(&self, disk_bytes: u64) -> Vec<u64> {
+        let parts = (0..disk_bytes.div_ceil(PART_BYTES)).zip(&self.whole);
+        parts.filter(|(_, is_whole)| !**is_whole).map(|(number, _)| number).collect()
+    }
+
+    /// Whether it has everything for a disk of `disk_bytes`.
+    pub fn covers(&self, disk_bytes: u64) -> bool {
+        self.missing(disk_bytes).is_empty()
+    }
+
+    /// Computes what it lacks for a disk of `disk_bytes` on all idle cores, while it `is_wanted`. It begins at the end,
+    /// because a scan that cannot wait begins at the start. Blocks.
+    pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
+        let missing = Mutex::new(self.missing(disk_bytes));
+        let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
+        let work = || {
+            // On Linux this concerns the calling thread alone.
+            _ = rustix::process::nice(NICE);
+            while is_wanted() && failed.lock().is_none() {
+                let Some(number) = missing.lock().pop() else { return };
+                match self.write(number) {
+                    Ok(()) => written.lock().push(number),
+                    Err(refusal) => *failed.lock() = Some(refusal),
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+                drop(thread::Builder::new().name("zeroes".to_owned()).spawn_scoped(scope, work));
+            }
+        });
+        written.into_inner().into_iter().for_each(|number| self.whole[number as usize] = true);
+        failed.into_inner().map_or(Ok(()), Err)
+    }
+
+    fn write(&self, number: u64) -> Result<(), Refusal> {
+        let mut part: Vec<Hash> = (number * PART_REGIONS..(number + 1) * PART_REGIONS).map(region).collect();
+        part.push(check(number, &part));
+        let written = self.file.write_all_at(part.as_flattened(), number * PART_FILE_BYTES);
+        written.map_err(|error| fault("write", &self.path, &error))
+    }
+}
+
+fn check(number: u64, hashes: &[Hash]) -> Hash {
+    *blake3::Hasher::new().update(&number.to_le_bytes()).update(hashes.as_flattened()).finalize().as_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_of_zeroes_merge_to_plain_blake3_of_any_disk() {
+        for bytes in [LEAF_BYTES, 70_001, REGION_BYTES, REGION_BYTES + 512, 2 * REGION_BYTES, 9 * REGION_BYTES + 70_001]
+        {
+            let wanted = *blake3::hash(&vec![0; bytes as usize]).as_bytes();
+            for node_bytes in [4096, LEAF_BYTES, 1 << 20, REGION_BYTES, 16 << 20, 1 << 30] {
+                let mut merger = Merger::default();
+                (0..bytes.div_ceil(node_bytes)).for_each(|number| merger.push(node(bytes, node_bytes, number)));
+                assert_eq!(merger.finish(true), Some(wanted), "{bytes} by {node_bytes}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_file_grows_to_a_disk_and_a_damaged_part_is_computed_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, bytes) = (folder.path().join("zeroes"), PART_BYTES + 1);
+        let mut table = ZeroFile::open(&path).unwrap();
+        table.grow(bytes, &|| false).unwrap();
+        assert_eq!(table.missing(bytes), [0, 1], "it was not wanted");
+        table.grow(bytes, &|| true).unwrap();
+        assert!(table.covers(bytes) && ZeroFile::open(&path).unwrap().covers(bytes) && !table.covers(3 * PART_BYTES));
+
+        let (whole, right) = (std::fs::read(&path).unwrap(), region(PART_REGIONS));
+        table.file.write_all_at(&[0xa5], PART_FILE_BYTES + 3).unwrap();
+        let mut table = ZeroFile::open(&path).unwrap();
+        assert_eq!((table.missing(bytes), region(PART_REGIONS)), (vec![1], right));
+        table.grow(bytes, &|| true).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), whole);
+    }
+}

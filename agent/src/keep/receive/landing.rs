@@ -1,0 +1,123 @@
+//! The requests of an admitted session, carried out on the replica's store.
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::level::Level;
+use landfall_proto::message::control::Traffic;
+use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
+use landfall_replica::folder::Begun;
+use landfall_replica::image::extent;
+use landfall_replica::image::index::UNKNOWN;
+use landfall_replica::pack::Unpacker;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::{Admitted, Receiver};
+use crate::keep::copies::passing::Passing;
+
+/// The first level at which nodes recognise the content of a renamed disk.
+const FOLLOWS_NAMES: Level = Level(2);
+
+impl Receiver {
+    /// Works off the requests of one session on a thread that may block.
+    pub(super) fn land(
+        &self,
+        handle: &Handle,
+        admitted: &Admitted,
+        mut requests: mpsc::Receiver<DataRequest>,
+        answers: &mpsc::Sender<DataAnswer>,
+    ) {
+        let (mut receiving, mut unpacker) = (false, Unpacker::default());
+        let (node, pending) = (self.node.clone(), self.pending.clone());
+        let mut passing = Passing::new(node, pending, handle.clone(), admitted.vm, admitted.epochs);
+        while let Some(request) = requests.blocking_recv() {
+            let request = unpacker.whole(request);
+            let content = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
+            let answer = match request.and_then(|request| self.land_one(handle, admitted, &mut passing, request)) {
+                Ok(answer) => {
+                    if content && !receiving {
+                        receiving = true;
+                        self.tell_receiving(admitted);
+                    }
+                    if matches!(answer, Some(DataAnswer::Acknowledged { .. })) {
+                        self.replicas.record_staging(admitted.vm, None);
+                    }
+                    answer
+                }
+                Err(refusal) => {
+                    tracing::info!(vm = %admitted.vm, %refusal, "change set refused");
+                    self.replicas.record_staging(admitted.vm, Some(&refusal));
+                    Some(self.refusal_of(admitted, refusal))
+                }
+            };
+            if let Some(answer) = answer {
+                let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
+                if answers.blocking_send(answer).is_err() || last {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Reports a session's first content, once: from now on the replica catches up with its primary.
+    fn tell_receiving(&self, admitted: &Admitted) {
+        let Admitted { vm, epochs, primary, .. } = admitted;
+        let message = format!("{} receives the replica of {vm} from {primary}", self.node.name);
+        let event = Happening::info("replica_receiving", message).vm(*vm).node(&self.node.name);
+        self.node.events.record(event.with("epoch", &epochs.assignment));
+    }
+
+    fn land_one(
+        &self,
+        handle: &Handle,
+        admitted: &Admitted,
+        passing: &mut Passing,
+        request: DataRequest,
+    ) -> Result<Option<DataAnswer>, Refusal> {
+        let Admitted { vm, epochs, store, .. } = admitted;
+        let mut store = self.thawed(handle, *vm, store);
+        match request {
+            // Copies of an older version would take the disk for a new one, so everything must come.
+            DataRequest::Compare { disk, count, .. }
+                if store.is_renamed(&disk) && self.node.state().level < FOLLOWS_NAMES =>
+            {
+                Ok(Some(DataAnswer::Hashes(vec![UNKNOWN; count.min(COMPARE_MAX) as usize])))
+            }
+            DataRequest::Compare { disk, node_bytes, first, count } => {
+                store.hashes(&disk, node_bytes, first, count).map(|hashes| Some(DataAnswer::Hashes(hashes)))
+            }
+            DataRequest::Fill(extent) => {
+                store.fill(epochs, &extent)?;
+                self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
+                Ok(None)
+            }
+            DataRequest::Begin(set) => {
+                self.check(admitted)?;
+                let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
+                let set = ChangeSet { stays, ..set };
+                match store.begin(epochs, &set)? {
+                    Begun::Staging(0) => passing.begin(&store, &set),
+                    Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),
+                }
+                Ok(Some(DataAnswer::Go))
+            }
+            DataRequest::Extent(extent) => {
+                store.append(epochs, &extent)?;
+                self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
+                passing.extent(extent);
+                Ok(None)
+            }
+            DataRequest::End { extents } => {
+                let begun = Instant::now();
+                passing.end(extents);
+                store.finish(epochs, extents)?;
+                let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
+                let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted))?;
+                let confirmed = handle.block_on(self.confirmed.ensure(&self.node));
+                Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
+            }
+            DataRequest::FillPacked(_) | DataRequest::ExtentPacked(_) | DataRequest::Bye => Ok(None),
+        }
+    }
+}
