@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use landfall_kit::process::eventually;
 use landfall_kit::table::{Aim, Row, Unit};
+use landfall_replica::image::zeroes::ZeroFile;
 
 use super::disks::{self, GIB, MIB};
 use super::sites::{Sites, cycle, wait_for};
@@ -43,19 +44,33 @@ pub fn thin() -> Vec<Row> {
         return Vec::new();
     }
     let gib = setting("LANDFALL_THIN_GIB", 2048).max(SMALL_GIB);
-    let [Some(small), Some(large)] = [SMALL_GIB, gib].map(|gib| there_and_back(gib * GIB, None)) else {
+    let (table, made) = zeroes(gib);
+    let [Some(small), Some(large)] = [SMALL_GIB, gib].map(|gib| there_and_back(gib * GIB, &table)) else {
         return Vec::new();
     };
     let rows = STEPS.into_iter().zip(large).zip(small).map(|(((step, unit), large), small)| {
         let name = format!("thin disk of {gib} GiB: {step} (floor: of {SMALL_GIB} GiB)");
         Row::figure(&name, unit, large).over(small).aim(Aim::TimesFloor(2.0))
     });
-    rows.collect()
+    made.into_iter().chain(rows).collect()
+}
+
+/// The table of zeroes for a disk of `gib`, kept between runs, and a row if some of it had to be computed.
+fn zeroes(gib: u64) -> (PathBuf, Option<Row>) {
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("zeroes");
+    let mut table = ZeroFile::open(&path).expect("the target folder can be written");
+    if table.covers(gib * GIB) {
+        return (path, None);
+    }
+    let (had, begun) = ((1..=gib).take_while(|gib| table.covers(gib * GIB)).count(), Instant::now());
+    table.grow(gib * GIB, &|| true).expect("room for the table");
+    let name = format!("table of zeroes from {had} to {gib} GiB, once for each node");
+    (path, Some(Row::figure(&name, Unit::Micros, micros(begun.elapsed()))))
 }
 
 /// The figures of [`STEPS`] for a thin disk of `bytes`.
-fn there_and_back(bytes: u64, zeroes: Option<&Path>) -> Option<[f64; 6]> {
-    let sites = Sites::start(None, zeroes)?;
+fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
+    let sites = Sites::start(None, Some(zeroes))?;
     let (p1, r1) = (sites.p.first(), sites.r.first());
     let step = (bytes - RUN) / PIECES / PIECE * PIECE;
     let pieces = (0..PIECES).map(|number| RUN + number * step).map(|at| at..at + PIECE);
