@@ -12,7 +12,6 @@
 use std::cell::Cell;
 use std::fmt;
 
-use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// What an agent, a connection, a cluster or a value speaks.
@@ -72,9 +71,18 @@ pub(crate) fn at<R>(level: Level, leaves_out: bool, work: impl FnOnce() -> R) ->
     (result, PASSAGE.get().needed)
 }
 
-fn need(level: Level) {
+/// Records that the value that is being encoded needs `level`.
+pub(crate) fn need(level: Level) {
     let passage = PASSAGE.get();
     PASSAGE.set(Passage { needed: passage.needed.max(level), ..passage });
+}
+
+/// Refuses a form of `needed` in a value that is being decoded at a lower level.
+pub(crate) fn check<E: serde::de::Error>(needed: Level) -> Result<(), E> {
+    match PASSAGE.get().level {
+        level if level >= needed => Ok(()),
+        level => Err(E::custom(format!("a form of level {needed} in a message of level {level}"))),
+    }
 }
 
 /// Whether a value of `level` is written as it is. If not, the reader is older and gets what comes nearest to it.
@@ -127,10 +135,7 @@ impl<const N: u8> Serialize for Form<N> {
 impl<'de, const N: u8> Deserialize<'de> for Form<N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <()>::deserialize(deserializer)?;
-        match PASSAGE.get().level {
-            level if level >= Level(N) => Ok(Self),
-            level => Err(D::Error::custom(format!("a form of level {N} in a message of level {level}"))),
-        }
+        check(Level(N)).map(|()| Self)
     }
 }
 
@@ -191,6 +196,20 @@ mod tests {
         assert_eq!(encode_answer(&disk("raw"), Level(2)).unwrap(), encode(&disk("raw")).unwrap());
         let refused = encode_answer(&Ask::Raise(Form, Level(7)), Level(1)).unwrap_err();
         assert!(matches!(refused, CodecError::Unencodable(_)), "{refused}");
+    }
+
+    #[test]
+    fn a_frequency_below_half_a_minute_never_reaches_an_older_agent() {
+        use crate::model::Frequency;
+        for (seconds, level) in [(5, 4), (15, 4), (30, 1), (300, 1), (900, 1)] {
+            let frequency: Frequency = serde_json::from_str(&seconds.to_string()).unwrap();
+            let mut bytes = encode(&frequency).unwrap();
+            assert_eq!((level_of(&bytes), decode(&bytes).ok()), (Level(level), Some(frequency)));
+            assert_eq!(bytes[1..], encode::<u32>(&seconds).unwrap()[1..]);
+            assert_eq!(encode_answer(&frequency, Level(3)).is_ok(), level == 1);
+            bytes[0] = 3;
+            assert!(level == 1 || decode::<Frequency>(&bytes).is_err());
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn vms_that_cannot_be_replicated_as_they_are() {
 
 fn requests(node: &Node) {
     for (arguments, expected) in [
-        (["--frequency", "31"], "30, 300 or 900"),
+        (["--frequency", "31"], "5, 15, 30, 300 or 900"),
         (["--recovery-points", "25"], "0 to 24"),
         (["--to", "10.0.0.1"], ""),
         (["--to", "*.contoso.test"], ""),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, goes_on, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
@@ -36,6 +36,28 @@ fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
         r1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
         runs(p1);
     }
+}
+
+#[test]
+fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
+    let Some(old) = released("a frequency of seconds").pop() else { return };
+    let r = one(&old, "Cluster-R", "r.example.test", "r1");
+    let p = one(Path::new(NEW), "Cluster-P", "p.example.test", "p1");
+    replicate(&p, &r);
+    let (p1, set) = (p.first(), ["vm", "set", WORK, "--frequency", "5"]);
+    let is_refused = |command: &[&str]| {
+        let refused = p1.try_cli(command.iter().copied()).unwrap_err();
+        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
+        assert!(refused.message.starts_with("r.example.test uses level"), "{refused}");
+    };
+    is_refused(&set);
+    p1.cli(["vm", "disable", WORK]);
+    is_refused(&["vm", "enable", WORK, "--to", r.cap(), "--frequency", "15"]);
+    p1.cli(["vm", "enable", WORK, "--to", r.cap()]);
+    change(r.first(), NEW);
+    eventually(LONG, "the frequency to be accepted", || p1.try_cli(set));
+    assert_eq!(r.first().cli(["vm", "show", WORK])["frequency_seconds"], 5);
+    goes_on(r.first());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
 /// Tries at the same node before the CAP is asked again. Hyper-V retries "a few times"; the first try after a break
@@ -17,18 +18,31 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 /// The first wait after a failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(200);
 
+/// The longest time over which the cycles of VMs are spread: a second for each VM of a full host.
+const SPREAD_MAX: Duration = Duration::from_secs(60);
+
 /// The pace of one sender: a cycle each interval, never two at the same time.
 #[derive(Clone, Debug)]
 pub struct Cycle {
     interval: Duration,
     due: Time,
     missed: u64,
+    /// By how much the beat moves forward when the first cycle has ended.
+    shift: Duration,
 }
 
 impl Cycle {
     /// A pace that begins immediately.
     pub fn starting(now: Time, interval: Duration) -> Self {
-        Self { interval, due: now, missed: 0 }
+        Self { interval, due: now, missed: 0, shift: Duration::ZERO }
+    }
+
+    /// The same with a beat of its own for `vm` after the first cycle, so that senders that start together do not stay
+    /// together.
+    pub fn spread(self, vm: VmId) -> Self {
+        // Hashed, because the ids of cloned VMs may differ in one digit.
+        let [high, low, ..] = *blake3::hash(vm.0.as_bytes()).as_bytes();
+        Self { shift: self.interval.min(SPREAD_MAX) * u32::from(u16::from_be_bytes([high, low])) / (1 << 16), ..self }
     }
 
     /// When the next cycle is due.
@@ -49,6 +63,8 @@ impl Cycle {
         self.missed = self.missed.saturating_add(beats);
         let steps = u32::try_from(beats.saturating_add(1)).unwrap_or(u32::MAX);
         self.due = self.due.after(self.interval.saturating_mul(steps));
+        let shifted = Time(self.due.0.saturating_sub(std::mem::take(&mut self.shift)));
+        self.due = if shifted > now { shifted } else { shifted.after(self.interval) };
     }
 }
 
@@ -102,6 +118,23 @@ mod tests {
         assert_eq!((cycle.due(), cycle.missed()), (Time(second), 0));
         cycle.ended(Time(Duration::from_millis(4_500)));
         assert_eq!((cycle.due(), cycle.missed()), (Time(second * 5), 3));
+    }
+
+    #[test]
+    fn vms_that_start_together_are_spread_over_the_interval_and_miss_nothing() {
+        let (interval, ended) = (Duration::from_secs(5), Time(Duration::from_secs(2)));
+        let mut in_second = [0; 5];
+        for number in 0..100 {
+            let mut cycle = Cycle::starting(Time::default(), interval).spread(VmId(uuid::Uuid::from_u128(number)));
+            assert_eq!(cycle.due(), Time::default(), "the first cycle does not wait");
+            cycle.ended(ended);
+            let second = cycle.due();
+            assert!(second > ended && second <= ended.after(interval));
+            cycle.ended(second.after(Duration::from_secs(4)));
+            assert_eq!((cycle.due(), cycle.missed()), (second.after(interval), 0));
+            in_second[second.0.as_secs() as usize % 5] += 1;
+        }
+        assert!(in_second.iter().all(|vms| (10..=30).contains(vms)), "{in_second:?}");
     }
 
     proptest! {

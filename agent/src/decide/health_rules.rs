@@ -1,7 +1,7 @@
 //! When figures are a reason to worry: the numbers behind Warning, as plain functions.
 //!
 //! The rules are Hyper-V's (its replication page, 3.2). They were written for its first interval of five minutes; where
-//! the page leaves open how one holds at 30 s or 900 s, the function says how it is scaled here.
+//! the page leaves open how one holds at other intervals, the function says how it is scaled here.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const LATENCY_LEAST: Duration = Duration::from_secs(10);
 /// For how long a VM may stand still in a cycle: after a second connections and people notice.
 const STILL_MOST: Duration = Duration::from_secs(1);
 
-/// How far the clocks of two sites may be apart: a third of the shortest interval. No decision uses the other site's
+/// How far the clocks of two sites may be apart. No decision uses the other site's
 /// clocks, but ages of points and event times mislead people by as much.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_point_is_late_after_five_intervals_and_after_an_hour_at_most() {
         let age = |age: u64, interval| late(UnixMillis(NOW.0 - age * 1000), seconds(interval), NOW).is_some();
-        for (interval, limit) in [(30, 150), (300, 1500), (900, 3600)] {
+        for (interval, limit) in [(5, 25), (30, 150), (300, 1500), (900, 3600)] {
             assert!(!age(limit, interval) && age(limit + 1, interval), "{interval} s");
         }
     }

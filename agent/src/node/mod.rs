@@ -12,6 +12,7 @@ pub mod exclusion;
 pub mod gate;
 pub mod heard;
 pub mod lease;
+pub mod levels;
 pub mod no_quorum;
 pub mod notes;
 pub mod peers;

@@ -36,7 +36,7 @@ pub async fn trust(
     primary: PrimaryPattern,
     AuthorizationTrust { trusted, storage, trust_group }: AuthorizationTrust,
 ) -> Result<AuthorizationStatus, Refusal> {
-    super::policy::known_everywhere(node, "trust in a primary", Level(4))?;
+    crate::node::levels::known_everywhere(node, "trust in a primary", Level(4))?;
     let state = node.state();
     // Trust can always be withdrawn, whatever has become of the entry's storage location.
     if storage.is_some() || !state.authorization.contains(&primary) {

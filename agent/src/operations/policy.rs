@@ -8,7 +8,6 @@ use futures_util::stream::{self, StreamExt};
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::{Fqdn, Revision};
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::level::Level;
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{Command, Member, Outcome, Peer, TicketKind};
 use landfall_proto::seam::Time;
@@ -21,10 +20,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::membership::join;
-use crate::decide::{levels, peer_list};
-use crate::gossip::{Seen, programs};
+use crate::decide::peer_list;
+use crate::gossip::Seen;
 use crate::node::Node;
 use crate::node::answers::mismatched;
+use crate::node::levels::known_everywhere;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use crate::node::question::Reply;
@@ -86,19 +86,6 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
         everywhere(node, revision, wait).await?;
     }
     Ok(shown(&node.state()))
-}
-
-/// Refuses `what` if a member of an older version does not know it.
-pub(super) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
-    let state = node.state();
-    if state.level >= needed {
-        return Ok(());
-    }
-    let old = levels::too_old(&programs(&state, &node.view.borrow()), needed);
-    let old = if old.is_empty() { format!("the cluster uses level {}", state.level) } else { old };
-    let message = format!("{old}, but {what} needs level {needed} on every node");
-    Err(Refusal::new(Class::Refused, "older_version", message)
-        .remedy("upgrade the older nodes; `landfall cluster status` shows them"))
 }
 
 /// Waits until the VM service of every live node has acknowledged `revision`. Each is asked directly: gossip is only a

@@ -21,7 +21,10 @@ use landfall_api::events::Happening;
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 /// For how many intervals a VM that cannot be read is no failure.
-pub(super) const PATIENCE: u32 = 2;
+const PATIENCE: u32 = 2;
+
+/// The same at the shortest intervals: a migration or a backup does not get quicker with them.
+const PATIENCE_LEAST: Duration = Duration::from_secs(60);
 
 /// How a cycle began.
 pub(super) struct Begun {
@@ -50,6 +53,12 @@ pub(super) fn is_busy(trouble: &Trouble) -> bool {
 }
 
 impl Sender {
+    /// For how long a VM that cannot be read is no failure.
+    pub(super) fn patience(&self) -> Duration {
+        let least = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { PATIENCE_LEAST };
+        (self.interval() * PATIENCE).max(least)
+    }
+
     /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and
     /// so restarts the sender.
     pub(super) async fn hold_back(&self, line: &SenderState) {

@@ -168,7 +168,7 @@ impl Sender {
         self.forget_if_asked(&mut line).await;
         self.hold_back(&line).await;
         let interval = self.interval();
-        let mut pace = Cycle::starting(self.node.outside.clock.now(), interval);
+        let mut pace = Cycle::starting(self.node.outside.clock.now(), interval).spread(self.primary.vm.id);
         loop {
             let now = self.node.outside.clock.now();
             tokio::select! {
@@ -224,8 +224,7 @@ impl Sender {
                 Trouble::NotHere => line.at = None,
                 _ => {}
             }
-            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.interval() * hold::PATIENCE
-            {
+            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.patience() {
                 self.activity(Activity::Waiting);
                 sleep(slices::BUSY_PAUSE).await;
                 continue;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a transfer keeps its slot while others wait: long enough to fill a line, and short enough to serve a dozen
-/// waiting senders well within the shortest interval, 30 s.
+/// waiting senders well within an interval of 30 s.
 const TURN: Duration = Duration::from_secs(2);
 
 /// The slots for transfers.

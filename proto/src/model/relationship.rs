@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::{
     DiskFormat, DiskTarget, Epoch, Fqdn, MemberId, Position, SenderEpoch, StorageName, TrustGroup, UnixMillis,
 };
-use crate::level::Since;
+use crate::level::{self, Level, Since};
 use crate::model::{Bandwidth, VmSpec};
 use crate::refusal::Refusal;
 
-/// How often a change set is due. Hyper-V allows exactly these three.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "u32", into = "u32")]
+/// How often a change set is due. It is encoded as its seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Frequency {
     /// Every 30 seconds.
     HalfMinute,
@@ -21,16 +20,50 @@ pub enum Frequency {
     FiveMinutes,
     /// Every quarter of an hour.
     QuarterHour,
+    /// Every five seconds, since level 4.
+    FiveSeconds,
+    /// Every 15 seconds, since level 4.
+    QuarterMinute,
+}
+
+impl Frequency {
+    /// The level that knows it.
+    pub fn level(self) -> Level {
+        match self {
+            Self::HalfMinute | Self::FiveMinutes | Self::QuarterHour => Level::FIRST,
+            Self::FiveSeconds | Self::QuarterMinute => Level(4),
+        }
+    }
+}
+
+impl Serialize for Frequency {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        level::need(self.level());
+        serializer.serialize_u32((*self).into())
+    }
+}
+
+impl<'de> Deserialize<'de> for Frequency {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let has_levels = !deserializer.is_human_readable();
+        let frequency = Self::try_from(u32::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
+        if has_levels {
+            level::check(frequency.level())?;
+        }
+        Ok(frequency)
+    }
 }
 
 impl TryFrom<u32> for Frequency {
     type Error = Refusal;
     fn try_from(seconds: u32) -> Result<Self, Refusal> {
         match seconds {
+            5 => Ok(Self::FiveSeconds),
+            15 => Ok(Self::QuarterMinute),
             30 => Ok(Self::HalfMinute),
             300 => Ok(Self::FiveMinutes),
             900 => Ok(Self::QuarterHour),
-            other => Err(Refusal::invalid("frequency", &other.to_string(), "use 30, 300 or 900 seconds")),
+            other => Err(Refusal::invalid("frequency", &other.to_string(), "use 5, 15, 30, 300 or 900 seconds")),
         }
     }
 }
@@ -38,6 +71,8 @@ impl TryFrom<u32> for Frequency {
 impl From<Frequency> for u32 {
     fn from(frequency: Frequency) -> Self {
         match frequency {
+            Frequency::FiveSeconds => 5,
+            Frequency::QuarterMinute => 15,
             Frequency::HalfMinute => 30,
             Frequency::FiveMinutes => 300,
             Frequency::QuarterHour => 900,

@@ -358,7 +358,7 @@ fn requests_have_defaults_and_refuse_what_they_do_not_know() {
         })
     );
     for (bad, says) in [
-        (json!({"to": "r.contoso.com", "frequency_seconds": 31}), "30, 300 or 900"),
+        (json!({"to": "r.contoso.com", "frequency_seconds": 31}), "5, 15, 30, 300 or 900"),
         (json!({"to": "r.contoso.com", "recovery_points": 25}), "0 to 24"),
         (json!({"to": "r.contoso.com", "wait_seconds": 0}), "1 second to 7 days"),
         (json!({"to": "r.contoso.com", "limit": "0"}), "pause it instead"),

@@ -343,7 +343,7 @@ pub struct VmEnable {
     /// The CAP or FQDN to replicate to: a name, never an address.
     #[serde(deserialize_with = "deserialize_target")]
     pub to: Fqdn,
-    /// The change set interval: 30, 300 or 900; Hyper-V's default of 300 where none is given.
+    /// The change set interval: 5, 15, 30, 300 or 900; Hyper-V's default of 300 where none is given.
     #[serde(default = "five_minutes")]
     pub frequency_seconds: Frequency,
     /// Older points to keep.

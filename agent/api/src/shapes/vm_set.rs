@@ -9,7 +9,7 @@ use super::recovery_points::RecoveryPoints;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmSet {
-    /// The change set interval: 30, 300 or 900.
+    /// The change set interval: 5, 15, 30, 300 or 900.
     #[serde(default)]
     pub frequency_seconds: Option<Frequency>,
     /// Older points to keep; the replica's side drops those beyond it.

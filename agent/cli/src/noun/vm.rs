@@ -55,7 +55,7 @@ pub(crate) enum Verb {
         /// The paired cluster, by its name or its CAP; `peer list` shows both. Example: --to Away
         #[arg(long, value_name = "CAP", value_parser = target)]
         to: PeerName,
-        /// How often changes are sent: every 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: 300. Example:
+        /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds, or the same as 30s or 5m. Default: 300. Example:
         /// --frequency 30
         #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
         #[arg(default_value_if("untracked", "true", "900"))]
@@ -96,7 +96,7 @@ pub(crate) enum Verb {
         /// else=unlimited"
         #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
         limit: Option<Bandwidth>,
-        /// How often changes are sent: every 30, 300 or 900 seconds, or the same as 30s, 5m or 15m. Default: unchanged.
+        /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds, or the same as 30s or 5m. Default: unchanged.
         /// Example: --frequency 30
         #[arg(long, value_name = "SECONDS", value_parser = frequency)]
         frequency: Option<Frequency>,
@@ -160,7 +160,7 @@ fn now() -> UnixMillis {
 fn frequency(text: &str) -> Result<Frequency, Refusal> {
     // A bare number is seconds.
     let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(duration(text).ok()?.as_secs()).ok());
-    let wrong = || Refusal::invalid("frequency", text, "use 30, 300 or 900 seconds, such as 300 or 5m");
+    let wrong = || Refusal::invalid("frequency", text, "use 5, 15, 30, 300 or 900 seconds, such as 300 or 5m");
     Frequency::try_from(seconds.ok_or_else(wrong)?)
 }
 

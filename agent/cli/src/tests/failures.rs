@@ -101,7 +101,7 @@ fn an_answer_that_is_none_is_a_failure() {
 fn a_line_that_does_not_parse_is_exit_2_and_names_the_argument() {
     let lines: [(&[&str], &str, &str); 13] = [
         (&["vm", "enable", "web"], "required", "--to <CAP>"),
-        (&["vm", "enable", "web", "--to", "r.x.com", "--frequency", "31"], "30, 300 or 900", "--frequency"),
+        (&["vm", "enable", "web", "--to", "r.x.com", "--frequency", "31"], "5, 15, 30, 300 or 900", "--frequency"),
         (&["vm", "enable", "web", "--to", "10.0.0.1"], "CAP's name", "--to"),
         (&["vm", "enable", "web", "--to", "r.x.com", "--recovery-points", "25"], "0 to 24", "--recovery-points"),
         (&["vm", "move", "web", "--to", "r2", "--timeout", "5"], "30s, 15m", "--timeout"),

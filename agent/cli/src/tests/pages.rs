@@ -60,7 +60,7 @@ fn details<T: Serialize, S: Serialize>(detail: &T, status: &S) -> String {
 
 fn example(name: &str) -> String {
     match name {
-        "failure" => json(&Failure::from(Refusal::invalid("frequency", "31", "use 30, 300 or 900 seconds"))),
+        "failure" => json(&Failure::from(Refusal::invalid("frequency", "31", "use 5, 15, 30, 300 or 900 seconds"))),
         "change" => json(&SettingsEvent::of_revision(samples::settings().revision, samples::changes()).last().unwrap()),
         "event" => json(&samples::event()),
         "vm_service_status" => json(&samples::vm_service_status()),

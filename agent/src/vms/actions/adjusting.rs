@@ -4,6 +4,7 @@ use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
 
 use super::pausing::{record_event, sent_from_here};
+use crate::node::levels::check_frequency;
 use crate::vms::parts::Parts;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
@@ -22,6 +23,7 @@ pub async fn set(control: &Parts, vm: &VmSelector, request: VmSet) -> Result<VmD
     let state = control.node.state();
     let primary = state.primaries.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
+    check_frequency(&control.node, &primary.to, frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
     if (frequency, points) != (primary.frequency, primary.recovery_points) {
         control.senders.place(&primary.to, &primary.vm, frequency, points).await?;

@@ -16,6 +16,7 @@ use crate::cluster::owner::farewells;
 use crate::decide::farewell::{PeerNotice, REPLICA_LEFT};
 use crate::node::Node;
 use crate::node::assignment;
+use crate::node::levels::check_frequency;
 use crate::node::peers;
 use crate::node::sight;
 use crate::vms::parts::Parts;
@@ -86,6 +87,7 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
             if known.is_empty() { "none".to_owned() } else { known.join(", ") }
         )));
     }
+    check_frequency(node, &request.to, request.frequency_seconds)?;
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let replicated = without(&local.vm, &request.exclude)?;

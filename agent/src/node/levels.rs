@@ -1,0 +1,35 @@
+//! Refuses what a node or a peer of an older version does not know, before anything is changed.
+
+use landfall_proto::id::Fqdn;
+use landfall_proto::level::Level;
+use landfall_proto::model::Frequency;
+use landfall_proto::{Class, Refusal};
+
+use super::Node;
+use crate::decide::levels::too_old;
+use crate::gossip::programs;
+
+/// Refuses `what` if a member of an older version does not know it.
+pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
+    let state = node.state();
+    if state.level >= needed {
+        return Ok(());
+    }
+    let old = too_old(&programs(&state, &node.view.borrow()), needed);
+    let old = if old.is_empty() { format!("the cluster uses level {}", state.level) } else { old };
+    let message = format!("{old}, but {what} needs level {needed} on every node");
+    Err(Refusal::new(Class::Refused, "older_version", message)
+        .remedy("upgrade the older nodes; `landfall cluster status` shows them"))
+}
+
+/// Refuses a frequency that a node of this cluster, or of the peer `to`, does not know.
+pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> Result<(), Refusal> {
+    let (what, needed) = (format!("a frequency of {} s", u32::from(frequency)), frequency.level());
+    known_everywhere(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
+    let theirs = node.state().peers.get(to).map(|peer| peer.list.level.0);
+    let Some(level) = theirs.filter(|level| *level < needed) else { return Ok(()) };
+    let message = format!("{to} uses level {level}, but {what} needs level {needed} in both clusters");
+    Err(Refusal::new(Class::Refused, "older_version", message).field("frequency").remedy(format!(
+        "use --frequency 30, or upgrade the older nodes of {to}; `landfall cluster status` there shows them"
+    )))
+}
