@@ -66,5 +66,7 @@ fn site(test: &str, hosts: &[&str]) -> Option<Site> {
 
 /// Hosts for `test`; none where it cannot run.
 fn site_with(test: &str, hosts: &[&str], users: Users) -> Option<Site> {
-    can_run(test).then(|| Site::of(hosts, users))
+    let site = can_run(test).then(|| Site::of(hosts, users))?;
+    site.hosts().iter().for_each(trap::Trap::install);
+    Some(site)
 }

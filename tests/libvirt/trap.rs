@@ -9,15 +9,29 @@ use landfall_kit::process::{Node, eventually};
 use crate::site::Host;
 use crate::stage::{LONG, MAIL};
 
-/// Comes first in the node's PATH, and runs the real one.
-const VIRSH: &str = r#"#!/bin/sh
+/// Comes first in the node's PATH, and runs the real one. If that reads its commands, the line of the step is taken out
+/// and run apart; the service then waits for the answer to the next line.
+const VIRSH: &str = r#"#!/bin/bash
 here=${0%/*} PATH=${PATH#*:}
-{ read -r word <"$here/set"; } 2>/dev/null
-case "$*" in *[\ \"]"${word:-no step}"[\ \"]*) ;; *) exec virsh "$@" ;; esac
+is_step() {
+  word=
+  { read -r word <"$here/set"; } 2>/dev/null
+  case "$1" in *[\ \"]"${word:-no step}"[\ \"]*) ;; *) return 1 ;; esac
+}
+hold() {
+  mv "$here/set" "$here/sprung" 2>/dev/null
+  while [ -e "$here/sprung" ]; do sleep 0.05; done
+}
+if [ $# = 3 ]; then
+  exec 4<&0 5>&1
+  exec virsh "$@" < <(while IFS= read -r line <&4; do
+    if is_step "$line"; then virsh "$@" "$line" >&5; hold; else printf '%s\n' "$line"; fi
+  done)
+fi
+is_step "$*" || exec virsh "$@"
 virsh "$@"
 code=$?
-mv "$here/set" "$here/sprung" 2>/dev/null
-while [ -e "$here/sprung" ]; do sleep 0.05; done
+hold
 exit $code
 "#;
 
@@ -25,13 +39,17 @@ exit $code
 pub struct Trap(PathBuf);
 
 impl Trap {
+    /// Before the host's node starts, because its `virsh` processes stay.
+    pub fn install(host: &Host) {
+        let folder = host.folder().join("trap");
+        fs::create_dir(&folder).unwrap();
+        fs::write(folder.join("virsh"), VIRSH).unwrap();
+        fs::set_permissions(folder.join("virsh"), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
     /// For the next call at `host` that has `word`.
     pub fn set(host: &Host, word: &str) -> Self {
         let folder = host.folder().join("trap");
-        if fs::create_dir(&folder).is_ok() {
-            fs::write(folder.join("virsh"), VIRSH).unwrap();
-            fs::set_permissions(folder.join("virsh"), fs::Permissions::from_mode(0o755)).unwrap();
-        }
         fs::write(folder.join("set"), word).unwrap();
         Self(folder.join("sprung"))
     }

@@ -27,6 +27,7 @@ pub mod replicas;
 mod retired;
 mod scratch;
 mod service;
+mod shells;
 mod stopping;
 mod turns;
 pub mod virsh;

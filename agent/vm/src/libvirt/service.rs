@@ -153,7 +153,7 @@ impl Inner {
         let home = Home::take(&path).map_err(|error| unreadable(&path.display().to_string(), &error))?;
         let numbers = Numbers::open(&path, clock.wall())?;
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
-        let virsh = Virsh::new(uri);
+        let virsh = Virsh::new(uri).with_shells();
         let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS), networks);
         let host = Arc::new(Host { node, virsh, guard, scratch, numbers, private, domains, clock: clock.clone() });
         let catalog = Arc::new(Catalog::default());

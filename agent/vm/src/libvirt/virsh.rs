@@ -1,7 +1,5 @@
-//! `virsh`, one process a step: the only file that names it.
-//!
-//! A process has an exit code and a standard error of its own, a call that hangs is ended by killing it, and a crash of
-//! libvirt's client harms nobody else.
+//! The calls of `virsh`. A call that hangs is ended by killing its process, and a crash of libvirt's client harms nobody
+//! else. The VM service keeps processes for its next calls (`shells`); other calls start one each.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -15,6 +13,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::diagnosis;
+use super::shells::Shells;
 
 /// How long a call may take that only asks.
 pub const ASK: Duration = Duration::from_secs(20);
@@ -33,6 +32,17 @@ pub struct Virsh {
     program: OsString,
     uri: String,
     held: Option<Arc<OwnedFd>>,
+    shells: Option<Arc<Shells>>,
+}
+
+/// What came of a call.
+pub(super) struct Output {
+    /// What each command printed. There are fewer if the call ended early.
+    pub answers: Vec<String>,
+    /// The standard error of all of them.
+    pub errors: String,
+    /// Whether no failure was reported. An exit code is the last command's alone.
+    pub succeeded: bool,
 }
 
 /// What went wrong, as far as something depends on it. It is found by asking for the VM's state afterwards, so the
@@ -134,7 +144,12 @@ impl From<Failure> for Refusal {
 impl Virsh {
     /// The daemon at `uri`.
     pub fn new(uri: impl Into<String>) -> Self {
-        Self { program: "virsh".into(), uri: uri.into(), held: None }
+        Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None }
+    }
+
+    /// The same daemon, by processes that stay for further calls.
+    pub(super) fn with_shells(self) -> Self {
+        Self { shells: Some(Arc::default()), ..self }
     }
 
     /// The same daemon, by processes that keep `file` open as long as they run.
@@ -149,17 +164,15 @@ impl Virsh {
 
     /// Runs one command; gives what it printed.
     pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
-        let (answer, errors, succeeded) = self.call(deadline, arguments.iter().map(OsString::from)).await?;
-        if succeeded { Ok(answer) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
+        let Output { answers, errors, succeeded } = self.call(deadline, &[arguments]).await?;
+        if succeeded { Ok(answers.concat()) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
     }
 
-    /// Runs several commands in one process, which costs half of what one process each does. All of them run, whatever
-    /// fails, and the exit code is the last one's alone: so anything on standard error is a failure.
+    /// Runs several commands in one call. All of them run, whatever fails; anything on standard error is a failure.
     pub async fn run_all(&self, deadline: Duration, commands: &[&[&str]]) -> Result<String, Failure> {
-        let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
-        let (answer, errors, succeeded) = self.call(deadline, [OsString::from(script.join("; "))]).await?;
+        let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
         if succeeded && errors.trim().is_empty() {
-            Ok(answer)
+            Ok(answers.concat())
         } else {
             Err(diagnosis::of(self, commands, failure(&errors)).await)
         }
@@ -183,10 +196,7 @@ impl Virsh {
         deadline: Duration,
         commands: &[&[&str]],
     ) -> Result<(Vec<String>, Option<Failure>), Failure> {
-        let between = format!("; echo {}; ", quoted(SEPARATOR));
-        let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
-        let (answer, errors, succeeded) = self.call(deadline, [OsString::from(script.join(&between))]).await?;
-        let answers: Vec<String> = answer.split(SEPARATOR).map(str::to_owned).collect();
+        let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
         if answers.len() != commands.len() {
             // It ended before it ran them.
             return Err(failure(&errors));
@@ -217,26 +227,38 @@ impl Virsh {
         command
     }
 
-    async fn call(
-        &self,
-        deadline: Duration,
-        arguments: impl IntoIterator<Item = OsString>,
-    ) -> Result<(String, String, bool), Failure> {
-        let mut command = self.command();
-        command.args(arguments);
-        let output = match timeout(deadline, command.output()).await {
-            Ok(Ok(output)) => output,
-            Ok(Err(error)) => {
-                let said = format!("{} cannot be run: {error}", self.program.to_string_lossy());
-                return Err(Failure { trouble: Trouble::Missing, said });
+    async fn call(&self, deadline: Duration, commands: &[&[&str]]) -> Result<Output, Failure> {
+        let call = async {
+            if let Some(shells) = &self.shells
+                && let Some(output) = shells.call((&self.program, &self.uri), self.held.as_deref(), commands).await
+            {
+                return Ok(output);
             }
-            Err(_) => {
-                let said = format!("libvirt gave no answer within {} s", deadline.as_secs());
-                return Err(Failure { trouble: Trouble::Silent, said });
-            }
+            self.call_once(commands).await
         };
-        let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok((text(output.stdout), text(output.stderr), output.status.success()))
+        timeout(deadline, call).await.unwrap_or_else(|_| {
+            let said = format!("libvirt gave no answer within {} s", deadline.as_secs());
+            Err(Failure { trouble: Trouble::Silent, said })
+        })
+    }
+
+    /// Runs `commands` in a process of their own.
+    async fn call_once(&self, commands: &[&[&str]]) -> Result<Output, Failure> {
+        let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
+        let mut command = self.command();
+        match commands {
+            [only] => command.args(*only),
+            _ => command.arg(script.join(&format!("; echo {}; ", quoted(SEPARATOR)))),
+        };
+        let output = command.output().await.map_err(|error| {
+            let said = format!("{} cannot be run: {error}", self.program.to_string_lossy());
+            Failure { trouble: Trouble::Missing, said }
+        })?;
+        Ok(Output {
+            answers: String::from_utf8_lossy(&output.stdout).split(SEPARATOR).map(str::to_owned).collect(),
+            errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+            succeeded: output.status.success(),
+        })
     }
 }
 
@@ -249,7 +271,7 @@ fn failure(errors: &str) -> Failure {
 }
 
 /// One command of several.
-fn line(words: &[&str]) -> String {
+pub(super) fn line(words: &[&str]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<String>>().join(" ")
 }
 
@@ -286,7 +308,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_virsh_is_named_with_its_package() {
-        let virsh = Virsh { program: "/nowhere/virsh".into(), ..Virsh::new(URI) };
+        let virsh = Virsh { program: "/nowhere/virsh".into(), ..Virsh::new(URI).with_shells() };
         let failure = virsh.run(ASK, &["list"]).await.unwrap_err();
         assert_eq!(failure.trouble, Trouble::Missing);
         let refusal = Refusal::from(failure);
