@@ -15,6 +15,7 @@ mod failing_over;
 mod guest;
 mod histories;
 mod hosts;
+mod idle;
 mod images;
 mod instants;
 mod job;

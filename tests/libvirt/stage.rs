@@ -207,7 +207,8 @@ pub fn allow_return(p: &Cluster) {
 /// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.
 pub fn paused<T>(node: &Node, host: &Host, work: impl FnOnce() -> T) -> T {
     let has_jobs = host.virsh(&["domstate", MAIL, "--reason"]) == "paused (user)";
-    let trap = Trap::set(host, if has_jobs { "domjobabort" } else { "domjobinfo" }).sprung();
+    // The last call of a cycle has this command, with a job and without.
+    let trap = Trap::set(host, if has_jobs { "checkpoint-delete" } else { "domjobinfo" }).sprung();
     node.cli(["vm", "pause", MAIL]);
     shows(node, "the sender to pause", |shown| shown["activity"] == "paused");
     drop(trap);

@@ -214,6 +214,11 @@ impl Job {
         let indexes = self.sender_folder.indexes()?;
         let mut found = Found::default();
         for (number, spec) in (0u16..).zip(&self.disks) {
+            if let Some(root) = self.unchanged_root(spec)? {
+                found.readings.push(DiskReading { target: spec.target.clone(), tracked: true, read_bytes: 0 });
+                found.disks.push((spec.clone(), root));
+                continue;
+            }
             let source = open_at(&self.images, &self.views, spec)?;
             let stamp = source.stamp()?;
             let began_nanos = nanos(self.clock.as_ref());
@@ -300,6 +305,13 @@ impl Job {
         tracing::debug!(disk = %spec.target, length, ?delta, "read what was written");
         let missed = without(&differing, reported).iter().map(|range| range.end - range.start).sum();
         Ok((indexes.keep_update(&spec.target, update)?, length, missed))
+    }
+
+    /// The root of a disk that is not to be opened, because nothing was written to it.
+    fn unchanged_root(&self, disk: &DiskSpec) -> Result<Option<Root>, Refusal> {
+        image_of(&self.images, disk)?;
+        let is_unchanged = self.views.iter().any(|view| view.target == disk.target && view.unchanged);
+        Ok(self.known_root(&disk.target).filter(|_| is_unchanged && self.written.skips_unchanged))
     }
 
     fn known_root(&self, target: &DiskTarget) -> Option<Root> {

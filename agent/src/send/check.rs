@@ -63,12 +63,17 @@ impl Cursor {
         self.at.is_some()
     }
 
+    /// Whether a check is under way, or is to begin.
+    pub(super) fn is_due(&self, now: UnixMillis) -> bool {
+        self.is_open() || now.0.saturating_sub(self.began.0) >= EVERY_MS
+    }
+
     /// The slice for a cycle of `interval`, if a check is due or under way. `disks` are the tracked ones, by target.
     pub(super) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
         let first = &disks.first()?.target;
         let (began, target, offset) = match &self.at {
             Some((target, offset)) => (self.began, target, *offset),
-            None if now.0.saturating_sub(self.began.0) >= EVERY_MS => (now, first, 0),
+            None if self.is_due(now) => (now, first, 0),
             None => return None,
         };
         let mut left = disks.iter().filter(|disk| disk.target >= *target);

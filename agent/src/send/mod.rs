@@ -40,7 +40,7 @@ use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
-use landfall_proto::id::{Epoch, NodeName, UnixMillis};
+use landfall_proto::id::{Epoch, NodeName, Root, UnixMillis};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
@@ -116,6 +116,8 @@ struct SenderState {
     borrowed: bool,
     /// Whether the last try ended without a session.
     unadmitted: bool,
+    /// The content of the last instant, if the VM service knew what was written before it.
+    tracked: Option<Root>,
     application: crate::decide::application::History,
 }
 
@@ -162,6 +164,7 @@ impl Sender {
             clock_asked: None,
             borrowed: false,
             unadmitted: false,
+            tracked: None,
             application: Default::default(),
         };
         self.show_points(&line);

@@ -40,6 +40,8 @@ pub struct Written {
     pub beside: Vec<(DiskTarget, Vec<Range<u64>>)>,
     /// What this cycle reads to check the tracking.
     pub check: Option<Slice>,
+    /// Whether a disk that is reported as unchanged keeps its root without being opened.
+    pub skips_unchanged: bool,
 }
 
 impl Written {
@@ -114,9 +116,10 @@ impl Sender {
         let sequence = line.record.last().max(there).saturating_add(1);
         let disks = &self.primary.vm.disks;
         let application = self.wants_application(line).await;
+        written.skips_unchanged = !application && self.may_skip_unchanged(line.tracked.take(), &base).await?;
         let asked = |written: &Written| {
             let mut asked = Asked::since(written.since.or(mark_of(base.tip())));
-            asked.application = application;
+            (asked.application, asked.skips_unchanged) = (application, written.skips_unchanged);
             asked
         };
         let mut begun = self.begin(asked(&written), written.since.is_some()).await?;
@@ -125,7 +128,7 @@ impl Sender {
             if disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)) {
                 written = self.search(begun, *newest, roots).await?;
                 begun = self.begin(asked(&written), written.since.is_some()).await?;
-            } else {
+            } else if !written.skips_unchanged {
                 written.check = self.slice_to_check(&begun.1).await?;
             }
         }
@@ -164,8 +167,20 @@ impl Sender {
             }
         });
         line.record.scans = captured.scans;
+        line.tracked = is_tracked.then_some(captured.change_set.tip.root);
         line.flight = Some(captured.change_set);
         Ok(())
+    }
+
+    /// Whether this cycle needs nothing of a disk that was not written. The holder's point must be the one that this
+    /// sender has `tracked` last: then the disks have the sizes of their indexes.
+    async fn may_skip_unchanged(&self, tracked: Option<Root>, base: &Base) -> Result<bool, Refusal> {
+        let is_own = matches!(base, Base::Point(newest, _) if Some(newest.root) == tracked);
+        if !is_own || self.node.state().vm(self.primary.vm.id).is_locked() {
+            return Ok(false);
+        }
+        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
+        Ok(!blocking(move || Cursor::load(&folder, now)).await?.is_due(now))
     }
 
     /// Records why tracked disks are about to be read whole, if they are.

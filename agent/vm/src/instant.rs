@@ -43,6 +43,8 @@ pub struct Asked {
     /// Bring the guest's file systems to rest. If that fails, the instant is taken all the same, as after a power cut,
     /// and [`Frozen::consistency`] says so.
     pub application: bool,
+    /// Nothing will be read of a disk that is [`View::unchanged`], so no server need show it.
+    pub skips_unchanged: bool,
 }
 
 impl Asked {
@@ -102,7 +104,7 @@ pub struct View {
     /// that is not known.
     #[serde(default)]
     pub changed: Option<String>,
-    /// Nothing was written since the mark, whatever the server says.
+    /// Nothing was written since the mark, whatever the server says. With [`Asked::skips_unchanged`] there may be none.
     #[serde(default)]
     pub unchanged: bool,
 }

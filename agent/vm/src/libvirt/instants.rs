@@ -15,7 +15,7 @@ use super::catalog::Catalog;
 use super::guest::FrozenGuest;
 use super::host::{DomainState, Host};
 use super::image::DiskImage;
-use super::job::{Begun, Job};
+use super::job::{Begun, Job, Running};
 use super::off::{Off, Untouched, is_off};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns};
@@ -57,7 +57,7 @@ struct Entry {
 /// What an instant rests on.
 #[derive(Debug)]
 enum Held {
-    Job(Box<Job>),
+    Running(Running),
     Off(Box<Off>),
 }
 
@@ -177,8 +177,8 @@ impl Instants {
                 };
                 let least = host.scratch.reserve()?;
                 let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
-                let (job, instant) = self.read_running(frozen, seen, found, asked, watched).await?;
-                (Held::Job(Box::new(job)), instant, least)
+                let (running, instant) = self.read_running(frozen, seen, found, asked, watched).await?;
+                (Held::Running(running), instant, least)
             } else {
                 // What a guest had in its memory is not on its disks.
                 let at_rest =
@@ -203,13 +203,13 @@ impl Instants {
         found: Vec<DiskImage>,
         asked: Asked,
         watched: Option<u64>,
-    ) -> Result<(Job, Instant), Refusal> {
+    ) -> Result<(Running, Instant), Refusal> {
         let guest = match asked.application {
             true if seen.state.starts_with("running") => Some(FrozenGuest::freeze(&self.host, seen.domain.id).await),
             true => Some(Err(format!("the VM is {}", seen.state))),
             false => None,
         };
-        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, (asked.since, watched)).await;
+        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, (asked, watched)).await;
         let mut instant = Instant::from(frozen);
         if let Some(guest) = guest {
             match async { guest?.thaw().await }.await {
@@ -220,9 +220,9 @@ impl Instants {
                 Err(why) => instant.not_at_rest = Some(why),
             }
         }
-        let Begun { job, views, images } = begun?;
+        let Begun { running, views, images } = begun?;
         (instant.views, instant.frozen.images) = (views, images);
-        Ok((job, instant))
+        Ok((running, instant))
     }
 
     /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
@@ -287,7 +287,11 @@ impl Instants {
     /// The VM's next instant begins only after this.
     async fn end(&self, (held, _turn): (Held, Turn), marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
-            Held::Job(job) => job.end(&self.host, marks).await,
+            Held::Running(Running::Job(job)) => job.end(&self.host, marks).await,
+            Held::Running(Running::Idle(idle)) => {
+                idle.end(&self.host, marks).await;
+                true
+            }
             Held::Off(off) => {
                 let run = self.catalog.get(off.vm).ok().map(|known| known.run);
                 off.end(&self.host, run, marks, &self.untouched).await

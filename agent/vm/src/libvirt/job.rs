@@ -17,11 +17,12 @@ use super::covered;
 use super::edits::escaped;
 use super::guard::{Armed, SOCKET, end_job, job_socket};
 use super::host::{DomainState, Host, XmlFile};
+use super::idle::Idle;
 use super::image::DiskImage;
 use super::marks::{OURS, Recorded};
 use super::virsh::{CHANGE, Trouble};
 use crate::aside::aside;
-use crate::instant::{Mark, View};
+use crate::instant::{Asked, Mark, View};
 use crate::service::Image;
 
 /// The name under which a server offers what has changed.
@@ -44,10 +45,19 @@ pub(super) struct Job {
     files: Vec<PathBuf>,
 }
 
-/// What a job offers.
+/// What the instant of a running VM rests on.
+#[derive(Debug)]
+pub(super) enum Running {
+    /// Its job.
+    Job(Box<Job>),
+    /// Nothing was written, so no job was begun.
+    Idle(Idle),
+}
+
+/// What an instant offers.
 pub(super) struct Begun {
-    /// The job.
-    pub job: Job,
+    /// What it rests on.
+    pub running: Running,
     /// Where the disks are read.
     pub views: Vec<View>,
     /// Their images, and those of disks that are read as files.
@@ -72,14 +82,14 @@ impl Job {
         number: u64,
         seen: DomainState,
         found: Vec<DiskImage>,
-        (since, watched): (Option<Mark>, Option<u64>),
+        (asked, watched): (Asked, Option<u64>),
     ) -> Result<Begun, Refusal> {
         let (vm, socket) = (seen.domain.id, socket_name(number));
         let path = folder(&host.domains, &seen.domain.name, seen.domain.run.unwrap_or_default())?.join(&socket);
         // Another node may have given the same number to a VM that has come here.
         let prefix = format!("{OURS}{}-", host.node);
         let own = found.iter().any(|found| found.tracked).then(|| format!("{prefix}{number}"));
-        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).map(|since| {
+        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
             let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
             let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
             let known = found.iter().filter(|found| since.layers(found, watched).is_some());
@@ -88,13 +98,41 @@ impl Job {
         let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
         let mut job = Self { vm, socket, own, seen, found, files };
         host.guard.arm(&job.armed())?;
-        match job.open(host, number, &path, since.filter(|since| !since.disks.is_empty())).await {
-            Ok(views) => Ok(Begun { views, images: job.found.iter().map(|found| found.image.clone()).collect(), job }),
+        let opened = job.open(host, number, &path, since.filter(|since| !since.disks.is_empty()), asked).await;
+        let images = job.found.iter().map(|found| found.image.clone()).collect();
+        match opened {
+            Ok((views, None)) => Ok(Begun { running: Running::Job(Box::new(job)), views, images }),
+            Ok((views, Some(idle))) => {
+                job.release(host);
+                Ok(Begun { running: Running::Idle(idle), views, images })
+            }
             Err(refusal) => {
                 job.close(host, false).await;
                 Err(refusal)
             }
         }
+    }
+
+    /// The instant without a job, if nothing was written `since`. Then libvirt forgets the checkpoint again.
+    async fn idle(&self, host: &Host, since: &Recorded) -> Result<Option<Idle>, Refusal> {
+        // A job withdraws checkpoints that were left over, and gives a disk with other layers a bitmap in one file.
+        let is_plain = !since.shared && self.seen.checkpoints.len() == 1 && self.seen.domain.marks.contains(since);
+        let disks: Vec<&DiskImage> = read(&self.found).collect();
+        if !is_plain || !disks.iter().all(|found| since.disks.contains_key(found.image.target.as_str())) {
+            return Ok(None);
+        }
+        let Some(idle) = Idle::ask(host, &self.seen, since, &disks).await else { return Ok(None) };
+        if !self.has_same_layers().await {
+            return Ok(None);
+        }
+        host.virsh.run(CHANGE, &["checkpoint-delete", &self.vm.to_string(), &since.checkpoint, "--metadata"]).await?;
+        Ok(Some(idle))
+    }
+
+    /// A pull may have ended since the layers were looked at.
+    async fn has_same_layers(&self) -> bool {
+        let found = self.found.clone();
+        aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
     }
 
     async fn open(
@@ -103,7 +141,8 @@ impl Job {
         number: u64,
         socket: &Path,
         mut since: Option<Recorded>,
-    ) -> Result<Vec<View>, Refusal> {
+        asked: Asked,
+    ) -> Result<(Vec<View>, Option<Idle>), Refusal> {
         if let Some(mark) = &since {
             let file = redefinition(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
             let command =
@@ -117,11 +156,15 @@ impl Job {
                 Err(failure) => return Err(failure.into()),
             }
         }
+        if let Some(since) = since.as_ref().filter(|_| asked.skips_unchanged)
+            && let Some(idle) = self.idle(host, since).await?
+        {
+            return Ok((read(&self.found).map(Idle::view).collect(), Some(idle)));
+        }
         let plan = Plan { number, socket, found: &self.found, since: since.as_ref(), own: self.own.as_deref() };
         plan.begin(host, self.vm).await?;
-        // A pull may have ended since the layers were looked at. None can while the job is open.
-        let found = self.found.clone();
-        let is_same = aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false);
+        // No pull can end while the job is open.
+        let is_same = self.has_same_layers().await;
         let view = |found: &DiskImage| {
             let target = &found.image.target;
             let mut view = View::new(target.clone(), socket.to_owned(), target.to_string());
@@ -133,7 +176,7 @@ impl Job {
             let now = covered::written(&views, &self.found).await;
             covered::verify(host, self.vm, since, &now, &mut views).await;
         }
-        Ok(views)
+        Ok((views, None))
     }
 
     /// Whether the VM is still read through this job: then everything that was read is of one instant.

@@ -15,6 +15,7 @@ mod guard;
 mod guest;
 mod health;
 mod host;
+mod idle;
 mod image;
 mod instants;
 mod job;

@@ -1,0 +1,59 @@
+//! A VM that writes nothing gets its points without a backup job.
+
+use std::fs;
+
+use landfall_kit::process::eventually;
+
+use crate::life::small_vm;
+use crate::machine::{image, path, uuid};
+use crate::site;
+use crate::site::Host;
+use crate::stage::{LONG, MAIL, clusters, goes_on, paused, replicated, shows};
+
+/// An attribute of the VM's newest mark. Each job gives it another `checkpoint`.
+fn newest_mark(host: &Host, attribute: &str) -> String {
+    let xml = host.virsh(&["metadata", MAIL, "--uri", "urn:landfall:marks"]);
+    let (_, value) = xml.split_once(&format!(" {attribute}=\"")).expect(&xml);
+    value.split('"').next().expect(&xml).to_owned()
+}
+
+#[test]
+fn idle_cycles_start_no_job_and_lose_no_write() {
+    let Some(site) = site("idle cycles start no job and lose no write", &["p1", "r1"]) else { return };
+    let [host, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = clusters(&site);
+    let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());
+    replicated(&r, &p);
+    let [bitmap, content] = ["checkpoint", "content"].map(|attribute| newest_mark(host, attribute));
+    goes_on(r.first());
+    assert_eq!(newest_mark(host, "checkpoint"), bitmap, "an idle cycle has started a job");
+    assert_eq!(paused(p1, host, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
+
+    // A sender begins with a job, so the bitmap is another one after the pause.
+    goes_on(r.first());
+    let bitmap = newest_mark(host, "checkpoint");
+    host.virsh(&["desc", MAIL, "--config", "--title", "renamed while idle"]);
+    eventually(LONG, "a mark for the new definition", || newest_mark(host, "content") != content);
+    goes_on(r.first());
+    assert_eq!(newest_mark(host, "checkpoint"), bitmap, "a new definition needs no job");
+
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "idle cycles");
+    assert_ne!(newest_mark(host, "checkpoint"), bitmap);
+    assert!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].is_null(), "the changes were known throughout");
+
+    // The weekly check reads the disk of an idle VM too.
+    let sender = p1.data_dir().join("senders").join(uuid(MAIL));
+    fs::write(sender.join("tracking-checked"), "1").unwrap();
+    shows(p1, "the weekly check", |shown| shown["reading"]["read_whole"]["code"] == "weekly_check");
+
+    goes_on(r.first());
+    oracle.write(&machine, "vda");
+    host.virsh(&["destroy", MAIL]);
+    p1.cli(["failover", "planned", MAIL, "--yes"]);
+    eventually(LONG, "the VM to run there", || away.try_virsh(&["domstate", MAIL]).is_ok_and(|is| is == "running"));
+    let disks = away.virsh(&["domblklist", MAIL]);
+    let there = disks.lines().find_map(|line| line.trim().strip_prefix("vda")).expect(&disks).trim();
+    image(&["compare", "-U", path(&machine.folder.join("vda.qcow2")), there]);
+    assert!(away.virsh(&["dumpxml", MAIL]).contains("renamed while idle"));
+}
