@@ -95,6 +95,36 @@ pub const INCOMING_BUFFER: u64 = 64 * 1024;
 /// Early bytes kept for all waiting attempts.
 pub const INCOMING_BUFFER_TOTAL: u64 = 4 * 1024 * 1024;
 
+/// TCP streams of a listener, and those that one endpoint has opened: control and data for 128 nodes.
+pub const STREAMS_MAX: usize = 256;
+
+/// Inbound TCP streams from one address: a site of 16 nodes behind one router, while it replaces all its streams.
+pub const STREAMS_PER_ADDRESS: usize = 64;
+
+/// Inbound TCP streams that have not finished TLS and their greeting, for which they have [`HANDSHAKE_TIME`].
+pub const GREETINGS_MAX: usize = 128;
+
+/// Those from one address: a site of 16 nodes that starts.
+pub const GREETINGS_PER_ADDRESS: usize = 32;
+
+/// A datagram in a TCP stream: the most that QUIC sends or accepts here.
+pub const STREAM_DATAGRAM_MAX: usize = 1472;
+
+/// Bytes that wait to be written to one TCP stream: 4 ms at 1 Gbit/s. Further datagrams are dropped.
+pub const STREAM_QUEUE: usize = 512 * 1024;
+
+/// Bytes of a TCP stream that the kernel holds before it sends them: enough until the writer is woken.
+pub const STREAM_UNSENT: u32 = 128 * 1024;
+
+/// Bytes that are read from a TCP stream at a time: four TLS records.
+pub const STREAM_CHUNK: usize = 64 * 1024;
+
+/// Chunks of all TCP streams that wait for one endpoint. Past them the streams are not read.
+pub const STREAM_ARRIVALS: usize = 64;
+
+/// A TCP stream is reused only if it was heard so recently: a little more than [`KEEP_ALIVE`].
+pub const STREAM_FRESH: Duration = Duration::from_secs(2);
+
 /// Verified connections that wait for the agent to take them.
 pub const ACCEPT_QUEUE: usize = 64;
 

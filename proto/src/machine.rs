@@ -1,4 +1,4 @@
-//! The machine's clocks, randomness and UDP sockets, as the daemon uses them; and seeded randomness, for runs that must
+//! The machine's clocks, randomness and sockets, as the daemon uses them; and seeded randomness, for runs that must
 //! be reproducible.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -11,11 +11,12 @@ use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::time::{ClockId, clock_gettime};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::id::UnixMillis;
-use crate::limits::SOCKET_BUFFER;
-use crate::seam::{Clock, Net, Outside, Random, Time};
+use crate::limits::{GREETINGS_MAX, SOCKET_BUFFER, STREAM_UNSENT};
+use crate::seam::{Accepting, ByteStream, Clock, Connecting, Net, Outside, Random, Time};
 
 impl Outside {
     /// The machine's own. The network needs a tokio runtime.
@@ -75,7 +76,7 @@ impl Random for SeededRandom {
     }
 }
 
-/// UDP sockets of the kernel, driven by tokio.
+/// Sockets of the kernel, driven by tokio.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineNet;
 
@@ -94,6 +95,26 @@ impl Net for MachineNet {
         TokioRuntime.wrap_udp_socket(socket.into())
     }
 
+    fn listen_tcp(&self, address: SocketAddr) -> std::io::Result<Accepting> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        if address.is_ipv6() {
+            let _ = socket.set_only_v6(false);
+        }
+        // The streams of the agent before a restart still hold the port for a minute.
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(GREETINGS_MAX as i32)?;
+        let listener = TcpListener::from_std(socket.into())?;
+        Ok(Box::pin(futures_util::stream::poll_fn(move |cx| {
+            listener.poll_accept(cx).map_ok(|(stream, remote)| (for_datagrams(stream), remote)).map(Some)
+        })))
+    }
+
+    fn connect_tcp(&self, address: SocketAddr) -> Connecting {
+        Box::pin(async move { TcpStream::connect(address).await.map(for_datagrams) })
+    }
+
     fn runtime(&self) -> Arc<dyn Runtime> {
         Arc::new(TokioRuntime)
     }
@@ -104,6 +125,13 @@ impl Net for MachineNet {
         found.extend(addresses_v6(&read("/proc/net/if_inet6")));
         found
     }
+}
+
+/// Keeps the kernel from holding datagrams back, which QUIC would take for a slow line. A stream works without it too.
+fn for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(STREAM_UNSENT);
+    Box::new(stream)
 }
 
 /// The local addresses in the kernel's table of IPv4 routes, each of them once: a line with the address, then one that

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::crypto::CryptoProvider;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::id::UnixMillis;
 
@@ -56,10 +57,29 @@ impl dyn Random {
     }
 }
 
-/// UDP sockets, and the runtime that drives QUIC over them.
+/// A TCP stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A TCP stream that is being opened.
+pub type Connecting = futures_util::future::BoxFuture<'static, std::io::Result<Box<dyn ByteStream>>>;
+
+/// The TCP streams that arrive at one port, each with its source.
+pub type Accepting = futures_util::stream::BoxStream<'static, std::io::Result<(Box<dyn ByteStream>, SocketAddr)>>;
+
+/// Sockets, and the runtime that drives QUIC over them.
 pub trait Net: Send + Sync + fmt::Debug {
     /// A socket on `address`; port 0 takes any.
     fn bind(&self, address: SocketAddr) -> std::io::Result<Arc<dyn quinn::AsyncUdpSocket>>;
+    /// Listens for TCP streams on `address`.
+    fn listen_tcp(&self, _address: SocketAddr) -> std::io::Result<Accepting> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+    /// Opens a TCP stream to `address`.
+    fn connect_tcp(&self, _address: SocketAddr) -> Connecting {
+        Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })
+    }
     /// What quinn takes its timers and tasks from.
     fn runtime(&self) -> Arc<dyn quinn::Runtime>;
     /// The addresses that sockets can have here; none where that is not known.

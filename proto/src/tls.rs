@@ -109,7 +109,7 @@ pub(crate) enum Expect {
 }
 
 /// Why a TLS configuration could not be made.
-fn unconfigured(error: &dyn fmt::Display) -> Refusal {
+pub(crate) fn unconfigured(error: &dyn fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, "tls_failed", format!("TLS could not be configured: {error}"))
 }
 

@@ -18,6 +18,9 @@ const PAIR: &str = "pair the two clusters (`landfall peer invite` there, `landfa
 const JOIN_AGAIN: &str = "run `landfall cluster leave --force` here, then `landfall cluster join TOKEN`";
 
 impl Alert {
+    /// TLS' no_application_protocol.
+    pub(crate) const NO_PROTOCOL: Self = Self(120);
+
     /// The alert that has ended a connection, where it was one of the other end.
     pub fn of(error: &ConnectionError) -> Option<Self> {
         let ConnectionError::ConnectionClosed(close) = error else { return None };
@@ -42,7 +45,8 @@ impl Alert {
             46 | 51 => JOIN_AGAIN,
             48 => PAIR,
             116 => "run `landfall cluster init` or `landfall cluster join TOKEN` here",
-            _ => Refusal::UPGRADE,
+            120 => Refusal::UPGRADE,
+            _ => "run `landfall event tail --no-follow` on that node: it records why it refuses a connection",
         }
     }
 }

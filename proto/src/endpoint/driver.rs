@@ -21,32 +21,27 @@ use crate::limits::DIAL_ANEW_AFTER;
 use crate::seam::Outside;
 use crate::{tls, transport};
 
-/// One quinn endpoint, its socket and its task's fate.
+/// One quinn endpoint and its task's fate.
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) quinn: quinn::Endpoint,
-    socket: Arc<dyn AsyncUdpSocket>,
     ended: watch::Receiver<bool>,
 }
 
 impl Driver {
-    /// Binds `address` and starts the task.
-    pub(crate) fn bind(outside: &Outside, role: Role, key: &NodeKey, address: SocketAddr) -> std::io::Result<Self> {
-        Self::start(outside, role, key, outside.net.bind(address)?)
-    }
-
-    /// Starts a task in place of this one, which is gone, on the same socket: old connections still hold it, so no other
-    /// could have its port. Where the socket itself is broken, the new task ends immediately.
-    pub(crate) fn replace(&self, outside: &Outside, role: Role, key: &NodeKey) -> std::io::Result<Self> {
-        Self::start(outside, role, key, Arc::clone(&self.socket))
-    }
-
-    fn start(outside: &Outside, role: Role, key: &NodeKey, socket: Arc<dyn AsyncUdpSocket>) -> std::io::Result<Self> {
+    /// Starts the task. One that replaces another takes the same socket: old connections still hold it, so no other could
+    /// have its port. Where the socket itself is broken, the new task ends immediately.
+    pub(crate) fn start(
+        outside: &Outside,
+        role: Role,
+        key: &NodeKey,
+        socket: Arc<dyn AsyncUdpSocket>,
+    ) -> std::io::Result<Self> {
         let (sender, ended) = watch::channel(false);
         let runtime = Watched { inner: outside.net.runtime(), ended: sender, started: AtomicBool::new(false) };
         let config = transport::endpoint(role, key, &*outside.random);
-        let quinn = quinn::Endpoint::new_with_abstract_socket(config, None, Arc::clone(&socket), Arc::new(runtime))?;
-        Ok(Self { quinn, socket, ended })
+        let quinn = quinn::Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(runtime))?;
+        Ok(Self { quinn, ended })
     }
 
     /// Connects to `address`, by the first of several attempts that ends: one that began while the address moved from one
@@ -65,10 +60,6 @@ impl Driver {
                 () = sleep(DIAL_ANEW_AFTER) => {}
             }
         }
-    }
-
-    pub(crate) fn local_address(&self) -> std::io::Result<SocketAddr> {
-        self.socket.local_addr()
     }
 
     /// Whether the task is gone.

@@ -64,6 +64,7 @@ pub enum DialError {
 impl DialError {
     /// Why a connection to `address` ended with `error`, as far as the other side reports it.
     pub fn of(address: SocketAddr, error: &ConnectionError) -> Self {
+        let address = super::socket::real(address);
         match (Alert::of(error), Close::of(error)) {
             (Some(alert), _) => Self::Unwanted { address, alert },
             (None, Some((close, reason))) => Self::Refused { address, close, reason },
@@ -71,6 +72,9 @@ impl DialError {
         }
     }
 }
+
+/// All versions have the same QUIC and TLS. They differ only in the protocols, which fail in a way of their own.
+const CHECK_THE_LINE: &str = "if this repeats, run `landfall doctor` on both nodes: it checks the line between them";
 
 impl From<DialError> for Refusal {
     fn from(error: DialError) -> Self {
@@ -83,7 +87,7 @@ impl From<DialError> for Refusal {
             }
             // It may pass: a node that has just started, or was cut off, does not know yet whom its cluster trusts.
             DialError::Unwanted { alert, .. } => unreachable(text).field(alert.field()).remedy(alert.remedy()),
-            DialError::Failed { .. } => unreachable(text).remedy(Self::UPGRADE),
+            DialError::Failed { .. } => unreachable(text).remedy(CHECK_THE_LINE),
             DialError::Untrusted { distrust, .. } => Self { message: text, ..Self::from(&distrust) },
             DialError::Refused { close, .. } if close.is_passing() => unreachable(text).remedy(close.remedy()),
             DialError::Refused { close, .. } => {
@@ -110,6 +114,28 @@ pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error,
         }
         false => refusal.remedy("use an address of this machine and a free UDP port"),
     }
+}
+
+/// Why a node cannot listen for TCP streams at `address`.
+pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refusal {
+    let port = address.port();
+    let remedy = match error.kind() {
+        std::io::ErrorKind::PermissionDenied => {
+            "give the agent CAP_NET_BIND_SERVICE, as landfall.service does, or use a port from 1024 up".to_owned()
+        }
+        std::io::ErrorKind::AddrInUse => {
+            format!("use a free TCP port; `ss -ltnp sport = :{port}` shows which program uses this one")
+        }
+        _ => "use an address of this machine, or 0.0.0.0 for all, and a free TCP port".to_owned(),
+    };
+    let message = format!("tcp_listen: {address} cannot be bound: {error}");
+    Refusal::new(Class::Failed, "bind_failed", message).field("tcp_listen").remedy(remedy)
+}
+
+/// Something answers at the TCP port `address`, but not as an agent does.
+pub(crate) fn another_program(address: SocketAddr) -> Refusal {
+    Refusal::new(Class::Unreachable, "unreachable", format!("{address} answers over TCP, but is no Landfall agent"))
+        .remedy("forward that port to the node's `tcp_listen`, and exempt it from web proxies and TLS inspection")
 }
 
 /// Addresses for a sentence.
@@ -159,7 +185,7 @@ impl NotAccepted {
                     (None, None) if is_without_certificate(error) => no_certificate(),
                     (None, None) => {
                         Refusal::new(Class::Refused, "handshake_failed", format!("the handshake failed: {error}"))
-                            .remedy(Refusal::UPGRADE)
+                            .remedy(CHECK_THE_LINE)
                     }
                 }
             }

@@ -46,7 +46,7 @@ pub(crate) fn verdict(load: Load, validated: bool) -> Verdict {
     }
 }
 
-/// Counts handshakes under way.
+/// Counts handshakes under way, or TCP streams.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     under_way: Mutex<UnderWay>,
@@ -64,6 +64,17 @@ impl Gate {
         let under_way = self.under_way.lock();
         let of_address = under_way.by_address.get(&address).copied().unwrap_or(0);
         Load { handshakes: under_way.total, of_address, open }
+    }
+
+    /// Like [`Gate::enter`], unless there are `most` already, or `most_of_address` from `address`.
+    pub(crate) fn enter_below(
+        self: &Arc<Self>,
+        address: IpAddr,
+        most: usize,
+        most_of_address: usize,
+    ) -> Option<Handshake> {
+        let load = self.load(address, 0);
+        (load.handshakes < most && load.of_address < most_of_address).then(|| self.enter(address))
     }
 
     /// Counts one more until the returned value is dropped.

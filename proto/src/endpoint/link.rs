@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::alpn::Alpn;
 use crate::close::Close;
 use crate::endpoint::failure::{self, TurnedAway};
+use crate::endpoint::socket;
 use crate::id::Fingerprint;
 use crate::level::Level;
 use crate::limits::{CONNECTIONS_PER_IDENTITY, STRANGERS_MAX};
@@ -34,6 +35,7 @@ pub struct Link(Arc<Open>);
 struct Open {
     number: u64,
     connection: quinn::Connection,
+    remote: SocketAddr,
     alpn: Alpn,
     level: Level,
     direction: Direction,
@@ -64,9 +66,14 @@ impl Link {
         self.0.caller.load_full()
     }
 
-    /// The other end's address.
+    /// The other end's address, at which it can be dialled back. Over TCP it is made up of the stream's real address.
     pub fn remote(&self) -> SocketAddr {
-        self.0.connection.remote_address()
+        self.0.remote
+    }
+
+    /// Whether its datagrams go through a TCP stream.
+    pub fn is_over_tcp(&self) -> bool {
+        socket::is_made_up(self.0.remote)
     }
 
     /// The certificate that the other end has shown, DER.
@@ -122,6 +129,7 @@ struct Links {
 #[derive(Debug)]
 struct Entry {
     link: Weak<Open>,
+    remote: SocketAddr,
     alpn: Alpn,
     direction: Direction,
     key: Fingerprint,
@@ -140,6 +148,9 @@ impl Table {
     ) -> Result<Link, Close> {
         let stranger = matches!(proven, Proven::Stranger { .. });
         let key = proven.key();
+        // It never changes: connections do not migrate.
+        let remote = connection.remote_address();
+        let remote = if socket::is_made_up(remote) { remote } else { socket::real(remote) };
         let mut older = Vec::new();
         let link = {
             let mut open = self.open.lock();
@@ -158,8 +169,8 @@ impl Table {
             open.next += 1;
             let caller = ArcSwap::from_pointee(caller);
             let table = Arc::downgrade(self);
-            let link = Arc::new(Open { number, connection, alpn, level, direction, proven, caller, table });
-            let entry = Entry { link: Arc::downgrade(&link), alpn, direction, key, stranger };
+            let link = Arc::new(Open { number, connection, remote, alpn, level, direction, proven, caller, table });
+            let entry = Entry { link: Arc::downgrade(&link), remote, alpn, direction, key, stranger };
             open.links.insert(number, entry);
             Link(link)
         };
@@ -174,6 +185,14 @@ impl Table {
     /// Every open connection. The lock is released first: closing one may drop it, which takes the lock.
     pub(crate) fn links(&self) -> Vec<Link> {
         self.open.lock().links.values().filter_map(|entry| entry.link.upgrade().map(Link)).collect()
+    }
+
+    /// The open connections with `remote`, oldest first.
+    pub(crate) fn with(&self, remote: SocketAddr) -> Vec<Link> {
+        let of_remote = |entry: &Entry| (entry.remote == remote).then(|| entry.link.upgrade().map(Link))?;
+        let mut links: Vec<Link> = self.open.lock().links.values().filter_map(of_remote).collect();
+        links.retain(|link| !link.is_closed());
+        links
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -229,6 +248,6 @@ impl Link {
         let open = !self.is_closed();
         self.close(Close::Removed, &reason.message);
         let who = self.0.proven.fqdn().map(ToString::to_string);
-        open.then(|| TurnedAway { remote: self.remote(), who, why: reason })
+        open.then(|| TurnedAway { remote: socket::real(self.remote()), who, why: reason })
     }
 }

@@ -1,21 +1,26 @@
-//! An agent's end of the network: one UDP socket for dialling and listening, connections whose other end is known.
+//! An agent's end of the network: one UDP socket for dialling and listening, TCP streams if UDP does not pass, and
+//! connections whose other end is known.
 //!
 //! [`Endpoint::accept`] yields connections that are verified and allowed on their protocol, nothing else; everything
 //! before that is bounded (R10). Open connections are re-examined whenever [`Trust`] changes (R11). What is said on
 //! them is the agent's.
 
 mod alert;
+mod dialling;
 mod driver;
 mod failure;
+pub mod framing;
 mod gate;
 mod link;
 mod listening;
+mod socket;
+mod stream;
+mod tcp;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quinn::ConnectionError;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
@@ -27,17 +32,17 @@ pub use link::{Direction, Link};
 use crate::alpn::Alpn;
 use crate::close::Close;
 use crate::id::{Fingerprint, Fqdn};
-use crate::limits::{ACCEPT_QUEUE, HANDSHAKE_TIME, SHUT_DOWN_TIME, TURNED_AWAY_QUEUE};
+use crate::limits::{ACCEPT_QUEUE, SHUT_DOWN_TIME, TURNED_AWAY_QUEUE};
 use crate::refusal::{Class, Refusal};
 use crate::seam::Outside;
 use crate::tls::{self, Expect, Identity};
-use crate::transport;
-use crate::trust::{Caller, Distrust, Proven, Side, Trust};
+use crate::trust::{Caller, Side, Trust};
 use driver::Driver;
 use failure::{NotAccepted, busy};
 use gate::{Gate, Verdict};
 use link::{STRANGERS, Table};
 use listening::Listening;
+use socket::Socket;
 
 /// Which of an agent's two endpoints: bulk must never queue before a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -86,6 +91,7 @@ struct Inner {
     role: Role,
     trust: Trust,
     identity: ArcSwap<Identity>,
+    socket: Arc<Socket>,
     driver: ArcSwap<Driver>,
     listening: ArcSwapOption<Listening>,
     table: Arc<Table>,
@@ -106,8 +112,9 @@ impl Endpoint {
         trust: Trust,
         identity: Identity,
     ) -> Result<Self, Refusal> {
-        let driver = Driver::bind(outside, role, identity.key(), address);
-        let driver = driver.map_err(|error| failure::not_bound(role, address, &error, &outside.net.addresses()))?;
+        let not_bound = |error| failure::not_bound(role, address, &error, &outside.net.addresses());
+        let socket = Arc::new(Socket::bind(&*outside.net, address).map_err(not_bound)?);
+        let driver = Driver::start(outside, role, identity.key(), socket.clone()).map_err(not_bound)?;
         let (accepted, waiting) = mpsc::channel(ACCEPT_QUEUE);
         let (turned_away, reports) = mpsc::channel(TURNED_AWAY_QUEUE);
         let inner = Arc::new(Inner {
@@ -115,6 +122,7 @@ impl Endpoint {
             role,
             trust,
             identity: ArcSwap::from_pointee(identity),
+            socket,
             driver: ArcSwap::from_pointee(driver),
             listening: ArcSwapOption::empty(),
             table: Arc::default(),
@@ -133,11 +141,7 @@ impl Endpoint {
 
     /// The address that it is bound to.
     pub fn local_address(&self) -> Result<SocketAddr, Refusal> {
-        self.0
-            .driver
-            .load()
-            .local_address()
-            .map_err(|error| Refusal::new(Class::Failed, "bind_failed", format!("the socket has no address: {error}")))
+        Ok(self.0.socket.bound)
     }
 
     /// The seams that it was made with.
@@ -231,11 +235,11 @@ impl Endpoint {
     /// Starts a new task in place of one that is gone. Every connection is lost; trust and identity stay.
     pub fn restart(&self) -> Result<(), Refusal> {
         let inner = &self.0;
-        let old = inner.driver.load_full();
-        if !old.is_lost() {
+        if !self.is_lost() {
             return Ok(());
         }
-        let driver = old.replace(&inner.outside, inner.role, inner.identity.load().key()).map_err(|error| {
+        let driver = Driver::start(&inner.outside, inner.role, inner.identity.load().key(), inner.socket.clone());
+        let driver = driver.map_err(|error| {
             Refusal::new(Class::Failed, "bind_failed", format!("the endpoint cannot be bound again: {error}"))
         })?;
         inner.listen_as_identity(&driver)?;
@@ -305,8 +309,10 @@ impl Inner {
     }
 
     fn admit(self: Arc<Self>, incoming: quinn::Incoming) {
-        let address = incoming.remote_address().ip();
-        match gate::verdict(self.gate.load(address, self.table.len()), incoming.remote_address_validated()) {
+        let remote = socket::real(incoming.remote_address());
+        // TCP has proven the address of a stream.
+        let validated = incoming.remote_address_validated() || socket::is_made_up(incoming.remote_address());
+        match gate::verdict(self.gate.load(remote.ip(), self.table.len()), validated) {
             Verdict::Accept => {}
             Verdict::Retry => {
                 if let Err(error) = incoming.retry() {
@@ -316,7 +322,7 @@ impl Inner {
             }
             Verdict::Refuse => {
                 self.report(TurnedAway {
-                    remote: incoming.remote_address(),
+                    remote,
                     who: None,
                     why: busy("too many connections are open or being opened"),
                 });
@@ -324,10 +330,9 @@ impl Inner {
             }
             Verdict::Ignore => return incoming.ignore(),
         }
-        let handshake = self.gate.enter(address);
+        let handshake = self.gate.enter(remote.ip());
         let runtime = self.outside.net.runtime();
         runtime.spawn(Box::pin(async move {
-            let remote = incoming.remote_address();
             match Arc::clone(&self).welcome(incoming).await {
                 Ok(()) => {}
                 Err(NotAccepted::Gone(why)) => tracing::debug!(%remote, %why, "a connection was given up"),
@@ -387,52 +392,6 @@ impl Inner {
             link.close(Close::Busy, why);
             NotAccepted::Refused(who, busy(why))
         })
-    }
-
-    async fn dial(&self, address: SocketAddr, alpn: Alpn, expect: Expect) -> Result<Link, DialError> {
-        let driver = self.driver.load_full();
-        if driver.is_lost() {
-            return Err(DialError::Lost);
-        }
-        let identity = self.identity.load_full();
-        let distrust = Arc::new(OnceLock::new());
-        let verdict = Arc::clone(&distrust);
-        let crypto = tls::client(&self.outside, &self.trust, &identity, alpn, expect.clone(), verdict)?;
-        let config = transport::client(alpn, crypto, &self.outside.random);
-        let failed = |error: String| DialError::Failed { address, error };
-        let connection = match timeout(HANDSHAKE_TIME, driver.connect(&config, address)).await {
-            Err(_) | Ok(Ok(Err(ConnectionError::TimedOut))) => return Err(DialError::Silent(address)),
-            Ok(Err(error)) => return Err(failed(error.to_string())),
-            Ok(Ok(Err(error))) => {
-                return Err(match distrust.get() {
-                    Some(distrust) => DialError::Untrusted { address, distrust: distrust.clone() },
-                    None => DialError::of(address, &error),
-                });
-            }
-            Ok(Ok(Ok(connection))) => connection,
-        };
-        let Some((_, level)) = Alpn::of(&connection).filter(|(agreed, _)| *agreed == alpn) else {
-            return Err(failed(format!("it does not speak {alpn}")));
-        };
-        let proven = self.server_proof(&connection, &expect).map_err(|distrust| {
-            Close::NotAllowed.apply(&connection, "not the node that was called");
-            DialError::Untrusted { address, distrust }
-        })?;
-        let view = self.trust.view();
-        let caller = view.identify(&proven).map_err(|distrust| DialError::Untrusted { address, distrust })?;
-        let refused = |close: Close| DialError::Refused { address, close, reason: String::new() };
-        let link =
-            self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused)?;
-        match link.examine(&self.trust.view()) {
-            None => Ok(link),
-            Some(_) => Err(refused(Close::Removed)),
-        }
-    }
-
-    fn server_proof(&self, connection: &quinn::Connection, expect: &Expect) -> Result<Proven, Distrust> {
-        let chain = presented(connection);
-        let (leaf, rest) = chain.split_first().ok_or(Distrust::UnknownIssuer)?;
-        tls::judge_server(&self.trust, expect, leaf, rest, self.trust.time(self.outside.clock.wall()))
     }
 }
 

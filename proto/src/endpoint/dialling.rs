@@ -1,0 +1,65 @@
+//! Handshakes that this node begins.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use quinn::ConnectionError;
+use tokio::time::timeout;
+
+use crate::alpn::Alpn;
+use crate::close::Close;
+use crate::endpoint::{Alert, DialError, Direction, Inner, Link, presented, socket};
+use crate::limits::HANDSHAKE_TIME;
+use crate::tls::{self, Expect};
+use crate::transport;
+use crate::trust::{Distrust, Proven};
+
+impl Inner {
+    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expect: Expect) -> Result<Link, DialError> {
+        let driver = self.driver.load_full();
+        if driver.is_lost() {
+            return Err(DialError::Lost);
+        }
+        let identity = self.identity.load_full();
+        let distrust = Arc::new(OnceLock::new());
+        let verdict = Arc::clone(&distrust);
+        let crypto = tls::client(&self.outside, &self.trust, &identity, alpn, expect.clone(), verdict)?;
+        let config = transport::client(alpn, crypto, &self.outside.random);
+        let address = socket::real(to);
+        let failed = |error: String| DialError::Failed { address, error };
+        self.socket.reach(&*self.outside.net, to).map_err(failed)?;
+        let connection = match timeout(HANDSHAKE_TIME, driver.connect(&config, to)).await {
+            Err(_) | Ok(Ok(Err(ConnectionError::TimedOut))) => return Err(DialError::Silent(address)),
+            Ok(Err(error)) => return Err(failed(error.to_string())),
+            Ok(Ok(Err(error))) => {
+                return Err(match distrust.get() {
+                    Some(distrust) => DialError::Untrusted { address, distrust: distrust.clone() },
+                    None => DialError::of(address, &error),
+                });
+            }
+            Ok(Ok(Ok(connection))) => connection,
+        };
+        let Some((_, level)) = Alpn::of(&connection).filter(|(agreed, _)| *agreed == alpn) else {
+            return Err(DialError::Unwanted { address, alert: Alert::NO_PROTOCOL });
+        };
+        let proven = self.server_proof(&connection, &expect).map_err(|distrust| {
+            Close::NotAllowed.apply(&connection, "not the node that was called");
+            DialError::Untrusted { address, distrust }
+        })?;
+        let view = self.trust.view();
+        let caller = view.identify(&proven).map_err(|distrust| DialError::Untrusted { address, distrust })?;
+        let refused = |close: Close| DialError::Refused { address, close, reason: String::new() };
+        let link =
+            self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused)?;
+        match link.examine(&self.trust.view()) {
+            None => Ok(link),
+            Some(_) => Err(refused(Close::Removed)),
+        }
+    }
+
+    fn server_proof(&self, connection: &quinn::Connection, expect: &Expect) -> Result<Proven, Distrust> {
+        let chain = presented(connection);
+        let (leaf, rest) = chain.split_first().ok_or(Distrust::UnknownIssuer)?;
+        tls::judge_server(&self.trust, expect, leaf, rest, self.trust.time(self.outside.clock.wall()))
+    }
+}

@@ -1,0 +1,48 @@
+//! What a TCP stream carries inside TLS: a greeting each way, then datagrams, each after its length in two bytes.
+
+use thiserror::Error;
+
+use crate::endpoint::Role;
+use crate::limits::STREAM_DATAGRAM_MAX;
+
+/// The bytes of a greeting.
+pub const GREETING_LEN: usize = 10;
+
+/// The greeting of a stream for the endpoint `role`: the program, the version of this framing, and the role.
+pub const fn greeting(role: Role) -> [u8; GREETING_LEN] {
+    match role {
+        Role::Control => *b"landfall1c",
+        Role::Data => *b"landfall1d",
+    }
+}
+
+/// The role that `bytes` name, if they are a greeting.
+pub fn role_of(bytes: &[u8]) -> Option<Role> {
+    [Role::Control, Role::Data].into_iter().find(|role| greeting(*role) == bytes)
+}
+
+/// A length that no datagram has. It ends the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("a datagram of {0} bytes was announced, and 1 to {STREAM_DATAGRAM_MAX} are allowed")]
+pub struct BadLength(pub usize);
+
+fn checked(length: usize) -> Result<usize, BadLength> {
+    if (1..=STREAM_DATAGRAM_MAX).contains(&length) { Ok(length) } else { Err(BadLength(length)) }
+}
+
+/// Appends `datagram` to `stream`.
+pub fn put(datagram: &[u8], stream: &mut Vec<u8>) -> Result<(), BadLength> {
+    stream.extend((checked(datagram.len())? as u16).to_be_bytes());
+    stream.extend_from_slice(datagram);
+    Ok(())
+}
+
+/// Takes the first datagram off `stream`, if all of it has arrived.
+pub fn take<'a>(stream: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BadLength> {
+    let Some((length, rest)) = stream.split_first_chunk() else { return Ok(None) };
+    let Some((datagram, rest)) = rest.split_at_checked(checked(u16::from_be_bytes(*length).into())?) else {
+        return Ok(None);
+    };
+    *stream = rest;
+    Ok(Some(datagram))
+}

@@ -1,0 +1,188 @@
+//! What quinn takes for one IPv6 socket: the UDP socket, a second one for IPv6 if the first cannot reach it, and the
+//! TCP streams.
+//!
+//! A stream's made-up address is its real one with a number as IPv6 flow information. So logs and bounds see the real
+//! IP address, and no UDP packet can claim such an address.
+
+use std::io::{self, IoSliceMut};
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::num::NonZeroU32;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use futures_util::task::AtomicWaker;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+
+use crate::endpoint::stream::Streams;
+use crate::seam::Net;
+
+/// The address that stands for the stream `number` to `real`.
+pub(crate) fn made_up(real: SocketAddr, number: NonZeroU32) -> SocketAddr {
+    let mut address = as_v6(real);
+    address.set_flowinfo(number.get());
+    address.into()
+}
+
+/// Whether `address` stands for a stream.
+pub(crate) fn is_made_up(address: SocketAddr) -> bool {
+    matches!(address, SocketAddr::V6(address) if address.flowinfo() != 0)
+}
+
+/// `address` as people write it: IPv4 as IPv4, and a stream's real address.
+pub(crate) fn real(address: SocketAddr) -> SocketAddr {
+    let SocketAddr::V6(mut v6) = address else { return address };
+    v6.set_flowinfo(0);
+    v6.ip().to_ipv4_mapped().map_or(v6.into(), |ip| (ip, v6.port()).into())
+}
+
+fn as_v6(address: SocketAddr) -> SocketAddrV6 {
+    match address {
+        SocketAddr::V4(v4) => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0),
+        SocketAddr::V6(v6) => SocketAddrV6::new(*v6.ip(), v6.port(), 0, v6.scope_id()),
+    }
+}
+
+/// Everything through which one endpoint sends and receives datagrams.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    udp: Arc<dyn AsyncUdpSocket>,
+    /// The address of `udp`.
+    pub(crate) bound: SocketAddr,
+    /// Bound at the first dial that needs it, so that a node that is to listen on IPv4 has no idle port on IPv6.
+    ipv6: OnceLock<Arc<dyn AsyncUdpSocket>>,
+    /// Wakes the receiving task when `ipv6` is bound.
+    receiver: AtomicWaker,
+    pub(crate) streams: Arc<Streams>,
+    /// Which source is read first, so that a busy one cannot starve the others.
+    turn: AtomicUsize,
+}
+
+impl Socket {
+    pub(crate) fn bind(net: &dyn Net, address: SocketAddr) -> io::Result<Self> {
+        let udp = net.bind(address)?;
+        let (bound, streams) = (udp.local_addr()?, Arc::new(Streams::new()));
+        Ok(Self { udp, bound, ipv6: OnceLock::new(), receiver: AtomicWaker::new(), streams, turn: 0.into() })
+    }
+
+    /// Prepares for sending to `address`. The error says why that is impossible.
+    pub(crate) fn reach(&self, net: &dyn Net, address: SocketAddr) -> Result<(), String> {
+        if is_made_up(address) || self.bound.is_ipv6() || real(address).is_ipv4() || self.ipv6.get().is_some() {
+            return Ok(());
+        }
+        if !self.bound.ip().is_unspecified() {
+            return Err(format!("this node listens on {} alone, which cannot reach IPv6", self.bound.ip()));
+        }
+        let socket = net.bind((Ipv6Addr::UNSPECIFIED, 0).into());
+        let _ = self.ipv6.set(socket.map_err(|error| format!("this machine has no IPv6: {error}"))?);
+        self.receiver.wake();
+        Ok(())
+    }
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(Poller { udp: Arc::clone(&self.udp).create_io_poller(), ipv6: None, socket: self })
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if is_made_up(transmit.destination) {
+            self.streams.send(transmit);
+            return Ok(());
+        }
+        if self.bound.is_ipv6() {
+            return self.udp.try_send(transmit);
+        }
+        match real(transmit.destination) {
+            destination @ SocketAddr::V4(_) => self.udp.try_send(&Transmit { destination, ..*transmit }),
+            SocketAddr::V6(_) => self.ipv6.get().map_or(Ok(()), |socket| socket.try_send(transmit)),
+        }
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.receiver.register(cx.waker());
+        let first = self.turn.fetch_add(1, Ordering::Relaxed) % 3;
+        for source in first..first + 3 {
+            let received = match (source % 3, self.ipv6.get()) {
+                (0, _) => receive(&*self.udp, cx, bufs, meta),
+                (1, Some(socket)) => receive(&**socket, cx, bufs, meta),
+                (1, None) => Poll::Pending,
+                _ => self.streams.poll_recv(cx, bufs, meta).map(Ok),
+            };
+            if received.is_ready() {
+                return received;
+            }
+        }
+        Poll::Pending
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(as_v6(self.bound).into())
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        let most = self.udp.max_transmit_segments();
+        self.ipv6.get().map_or(most, |socket| socket.max_transmit_segments().min(most))
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.udp.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.udp.may_fragment()
+    }
+}
+
+fn receive(
+    socket: &dyn AsyncUdpSocket,
+    cx: &mut Context<'_>,
+    bufs: &mut [IoSliceMut<'_>],
+    meta: &mut [RecvMeta],
+) -> Poll<io::Result<usize>> {
+    let count = ready!(socket.poll_recv(cx, bufs, meta))?;
+    for meta in meta.iter_mut().take(count) {
+        meta.addr = as_v6(meta.addr).into();
+    }
+    Poll::Ready(Ok(count))
+}
+
+/// Waits for the UDP sockets. A stream never makes a sender wait: it drops datagrams, like a router.
+#[derive(Debug)]
+struct Poller {
+    socket: Arc<Socket>,
+    udp: Pin<Box<dyn UdpPoller>>,
+    ipv6: Option<Pin<Box<dyn UdpPoller>>>,
+}
+
+impl UdpPoller for Poller {
+    fn poll_writable(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let Some(socket) = this.socket.ipv6.get() {
+            ready!(this.ipv6.get_or_insert_with(|| Arc::clone(socket).create_io_poller()).as_mut().poll_writable(cx))?;
+        }
+        this.udp.as_mut().poll_writable(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_made_up_address_keeps_the_real_one_and_none_from_udp_is_made_up() {
+        for address in ["192.0.2.1:443", "[2001:db8::1]:443"].map(|text| text.parse().unwrap()) {
+            let [one, other] = [NonZeroU32::MIN, NonZeroU32::MAX].map(|number| made_up(address, number));
+            assert!(is_made_up(one) && one != other);
+            assert_eq!(real(one), address);
+            assert!(!is_made_up(address) && !is_made_up(as_v6(one).into()));
+        }
+    }
+}

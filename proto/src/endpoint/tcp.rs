@@ -1,0 +1,226 @@
+//! Opens and accepts TCP streams, for lines that pass no UDP.
+//!
+//! Their TLS is there for firewalls, which expect it on port 443, and proves nothing: the QUIC connections inside verify
+//! and encrypt as they do over UDP.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::{DigitallySignedStruct, SignatureScheme};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::certificate::NodeKey;
+use crate::endpoint::framing::{self, GREETING_LEN};
+use crate::endpoint::gate::Gate;
+use crate::endpoint::{DialError, Direction, Endpoint, Inner, Role, failure};
+use crate::limits::{GREETINGS_MAX, GREETINGS_PER_ADDRESS, HANDSHAKE_TIME, STREAMS_MAX, STREAMS_PER_ADDRESS};
+use crate::refusal::Refusal;
+use crate::seam::{ByteStream, Outside};
+use crate::tls::unconfigured;
+
+/// The wait after a failed accept: without a free file descriptor the next one would fail immediately.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+impl Endpoint {
+    /// Accepts TCP streams at `address` for this endpoint, which is the control endpoint, and for `data`, until this one
+    /// is shut down. The node needs no certificate yet.
+    pub fn listen_on_tcp(&self, data: &Endpoint, address: SocketAddr) -> Result<(), Refusal> {
+        let outside = self.outside();
+        let listener = Arc::new(Listener {
+            tls: acceptor(outside)?,
+            control: Arc::downgrade(&self.0),
+            data: Arc::downgrade(&data.0),
+            greetings: Arc::default(),
+            streams: Arc::default(),
+        });
+        let incoming = outside.net.listen_tcp(address);
+        let mut incoming = incoming.map_err(|error| failure::not_listening(address, &error))?;
+        let (runtime, mut shut) = (outside.net.runtime(), self.0.shut.subscribe());
+        outside.net.runtime().spawn(Box::pin(async move {
+            loop {
+                let next = tokio::select! {
+                    biased;
+                    _ = shut.wait_for(|shut| *shut) => None,
+                    next = incoming.next() => next,
+                };
+                match next {
+                    None => return,
+                    Some(Ok((bytes, remote))) => match listener.admit(bytes, remote) {
+                        Some(task) => runtime.spawn(Box::pin(task)),
+                        None => tracing::debug!(%remote, "refused a TCP stream: too many are open or being opened"),
+                    },
+                    Some(Err(error)) => {
+                        tracing::debug!(%error, "a TCP stream could not be accepted");
+                        sleep(ACCEPT_PAUSE).await;
+                    }
+                }
+            }
+        }));
+        Ok(())
+    }
+
+    /// Opens or reuses a TCP stream to the node that listens at `address`. Returns the made-up address at which
+    /// [`Endpoint::dial`] and [`Endpoint::dial_join`] reach that node through it. An unused stream closes automatically.
+    pub async fn stream_to(&self, address: SocketAddr) -> Result<SocketAddr, DialError> {
+        let streams = Arc::clone(&self.0.socket.streams);
+        let opened = async {
+            let turn = streams.turn(address);
+            let _turn = turn.lock().await;
+            if let Some(made_up) = streams.reuse(address) {
+                return Ok(made_up);
+            }
+            let bytes = Box::pin(open(self.outside(), self.0.role, address)).await?;
+            let added = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
+            let (made_up, task) = added.ok_or_else(|| failure::busy("too many TCP streams are open"))?;
+            self.outside().net.runtime().spawn(Box::pin(task));
+            Ok(made_up)
+        };
+        timeout(HANDSHAKE_TIME, opened).await.unwrap_or(Err(DialError::Silent(address)))
+    }
+}
+
+async fn open(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<dyn ByteStream>, DialError> {
+    let connector = connector(outside)?;
+    let greeted = async {
+        let bytes = outside.net.connect_tcp(address).await?;
+        let mut tls = connector.connect(ServerName::from(address.ip()), bytes).await?;
+        tls.write_all(&framing::greeting(role)).await?;
+        tls.flush().await?;
+        let mut answer = [0; GREETING_LEN];
+        tls.read_exact(&mut answer).await?;
+        if framing::role_of(&answer) == Some(role) { Ok(tls) } else { Err(io::Error::from(io::ErrorKind::InvalidData)) }
+    };
+    match greeted.await {
+        Ok(tls) => Ok(Box::new(tls)),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure::another_program(address).into()),
+        Err(error) => {
+            tracing::debug!(%address, %error, "no TCP stream could be opened");
+            Err(DialError::Silent(address))
+        }
+    }
+}
+
+/// The listening side. It does not keep the endpoints alive.
+struct Listener {
+    tls: TlsAcceptor,
+    control: Weak<Inner>,
+    data: Weak<Inner>,
+    greetings: Arc<Gate>,
+    streams: Arc<Gate>,
+}
+
+impl Listener {
+    /// The task of a new stream; `None` past a bound.
+    fn admit(
+        self: &Arc<Self>,
+        bytes: Box<dyn ByteStream>,
+        remote: SocketAddr,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let greeting = self.greetings.enter_below(remote.ip(), GREETINGS_MAX, GREETINGS_PER_ADDRESS)?;
+        let place = self.streams.enter_below(remote.ip(), STREAMS_MAX, STREAMS_PER_ADDRESS)?;
+        let listener = Arc::clone(self);
+        Some(async move {
+            let greeted = timeout(HANDSHAKE_TIME, Box::pin(listener.greet(bytes, remote))).await;
+            drop(greeting);
+            match greeted.unwrap_or_else(|late| Err(late.into())) {
+                Ok(task) => task.await,
+                Err(why) => tracing::debug!(%remote, %why, "a TCP stream was given up"),
+            }
+            drop(place);
+        })
+    }
+
+    async fn greet(
+        &self,
+        bytes: Box<dyn ByteStream>,
+        remote: SocketAddr,
+    ) -> io::Result<impl Future<Output = ()> + use<>> {
+        let mut tls = self.tls.accept(bytes).await?;
+        let mut greeting = [0; GREETING_LEN];
+        tls.read_exact(&mut greeting).await?;
+        let endpoint = match framing::role_of(&greeting) {
+            Some(Role::Control) => &self.control,
+            Some(Role::Data) => &self.data,
+            None => return Err(io::Error::other("it sent no greeting of Landfall")),
+        };
+        tls.write_all(&greeting).await?;
+        tls.flush().await?;
+        let endpoint = endpoint.upgrade().ok_or_else(|| io::Error::other("the endpoint is closed"))?;
+        let table = Arc::downgrade(&endpoint.table);
+        let added = endpoint.socket.streams.add(Box::new(tls), remote, Direction::Inbound, table);
+        added.map(|(_, task)| task).ok_or_else(|| io::Error::other("too many are open"))
+    }
+}
+
+/// With a key of its own, so that a port scan learns nothing about the node.
+fn acceptor(outside: &Outside) -> Result<TlsAcceptor, Refusal> {
+    let key = NodeKey::generate(&*outside.random)?;
+    let chain = vec![CertificateDer::from(key.self_signed(&*outside.clock, &*outside.random)?)];
+    let mut config = rustls::ServerConfig::builder_with_provider(Arc::clone(&outside.crypto))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| unconfigured(&error))?
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()).into())
+        .map_err(|error| unconfigured(&error))?;
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    Ok(Arc::new(config).into())
+}
+
+/// The TLS that a stream is opened with. It takes any certificate, so it must carry nothing but QUIC.
+fn connector(outside: &Outside) -> Result<TlsConnector, Refusal> {
+    let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&outside.crypto))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| unconfigured(&error))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyServer(outside.crypto.signature_verification_algorithms)))
+        .with_no_client_auth();
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(Arc::new(config).into())
+}
+
+#[derive(Debug)]
+struct AnyServer(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _leaf: &CertificateDer<'_>,
+        _chain: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::ServerDoesNotSupportTls12Or13.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}
