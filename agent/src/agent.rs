@@ -1,6 +1,6 @@
 //! One agent: its endpoints, the cluster it belongs to, and everything it does as a member.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use landfall_proto::id::{ClusterName, Fqdn, InterfaceName};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::control::CaKey;
 use landfall_proto::message::join::{Ask, JoinAnswer};
-use landfall_proto::model::{CaLine, CapAddress, Found, HostAddress, Member, MemberList};
+use landfall_proto::model::{CaLine, CapAddress, External, Found, HostAddress, Member, MemberList};
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Trust, TrustView};
 use landfall_proto::{Class, Refusal};
@@ -37,7 +37,7 @@ use crate::node::answers::mismatched;
 use crate::node::vm_side::VmSide;
 use crate::seams::Seams;
 use landfall_api::events::Events;
-use landfall_vm::config::NodeConfig;
+use landfall_vm::config::{NodeConfig, NodeFile};
 use landfall_vm::service::VmService;
 
 /// How long a stopping agent tries to hand the CAP over: its first lease, and an owner change on a busy machine. A
@@ -55,6 +55,7 @@ pub struct Agent {
 
 struct Inner {
     config: Arc<NodeConfig>,
+    external: External,
     seams: Seams,
     identity_files: IdentityFiles,
     key: ArcSwap<NodeKey>,
@@ -73,6 +74,17 @@ impl Agent {
     ///
     /// `service` is the node's VM service; a witness has none.
     pub async fn start(config: NodeConfig, seams: Seams, service: Option<Arc<dyn VmService>>) -> Result<Self, Refusal> {
+        Self::start_from(config.into(), seams, service).await
+    }
+
+    /// As [`Agent::start`], with the keys `outside` and `tcp_listen` of the node's whole file.
+    pub async fn start_from(
+        file: NodeFile,
+        seams: Seams,
+        service: Option<Arc<dyn VmService>>,
+    ) -> Result<Self, Refusal> {
+        let NodeFile { config, outside: address, tcp_listen, .. } = file;
+        let external = External { address, tcp_port: tcp_listen.map(|listen| listen.port()), is_given: false };
         let files: Arc<dyn Files> = seams.storage.files(&config.data_dir)?;
         let identity_files = IdentityFiles::new(Arc::clone(&files));
         let key = Arc::new(identity_files.key(seams.outside.random.as_ref())?);
@@ -82,10 +94,15 @@ impl Agent {
         let outside = &seams.outside;
         let control = Endpoint::bind(outside, Role::Control, config.listen, trust.clone(), identity.clone())?;
         let data = Endpoint::bind(outside, Role::Data, config.data_listen, trust.clone(), identity)?;
+        tcp_listen.into_iter().try_for_each(|address| control.listen_on_tcp(&data, address))?;
         let calls = Calls::new(control.clone(), data);
+        if config.testing.never_call_back {
+            calls.never_call_back();
+        }
         let clock = Arc::clone(&seams.outside.clock);
         let inner = Inner {
             config: Arc::new(config),
+            external,
             vms: VmSide::new(service, Arc::clone(&clock)),
             events: Events::new(clock),
             seams,
@@ -211,6 +228,8 @@ impl Agent {
             control: config.advertise,
             data: config.data_advertise,
             witness: false,
+            // It follows once the cluster has reached its level.
+            outside: Default::default(),
         };
         let found = Found {
             cluster,
@@ -307,8 +326,8 @@ impl Agent {
             return Err(enrolment::store_missing(&folder, &enrolment));
         }
         let kv = inner.seams.storage.store(&folder, &inner.config.node)?;
-        if !new && inner.identity_files.members()?.is_some() && is_empty(&*kv)? {
-            return Err(emptied(&folder, &enrolment));
+        if !new && inner.identity_files.members()?.is_some() && enrolment::is_empty(&*kv)? {
+            return Err(enrolment::emptied(&folder, &enrolment));
         }
         self.take_up_on(kv, enrolment, new).await
     }
@@ -320,6 +339,7 @@ impl Agent {
         let setup = MemberSetup {
             identity,
             config: Arc::clone(&inner.config),
+            external: inner.external.clone(),
             outside: inner.seams.outside.clone(),
             identity_files: inner.identity_files.clone(),
             calls: inner.calls.clone(),
@@ -420,21 +440,4 @@ impl Agent {
     pub fn config(&self) -> &NodeConfig {
         &self.inner.config
     }
-}
-
-/// Whether a store has nothing of its cluster.
-fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
-    // Keys that begin with `!` are the store's own.
-    let found = kv.scan(b"\"", b"\xff", 1);
-    let found =
-        found.map_err(|error| Refusal::new(Class::Failed, "store_damaged", error.to_string()).field("data_dir"))?;
-    Ok(found.is_empty())
-}
-
-/// A member whose store has nothing: a version without a journal has opened a damaged one as if it were new.
-fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
-    let Enrolment { node, found, .. } = enrolment;
-    let message = format!("{node} is a member of {}, but its store {} is empty", found.cluster, folder.display());
-    let refusal = Refusal::new(Class::Failed, "store_damaged", message).field("data_dir");
-    enrolment::or_start_over(refusal.remedy("restore it from a backup as a whole"), folder, node)
 }

@@ -26,7 +26,7 @@ use landfall_vm::directory::service_socket;
 use landfall_vm::service::VmService;
 
 /// The filter if `LANDFALL_LOG` is unset: consensus and gossip repeat themselves about every dead peer.
-const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_proto=warn,rustls=warn";
+const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_proto=warn,quinn_udp=error,rustls=warn";
 
 /// Threads that run tasks. Work on disks has threads of its own, and hashes and compresses there; what is left is
 /// packets and decisions, for which a second thread costs more in handing over than it brings (docs/benchmark.md,
@@ -56,7 +56,8 @@ fn run_agent(file: &Path, starts_service: bool) -> Result<(), Vec<Refusal>> {
     runtime()?.block_on(run(loaded, file, starts_service)).map_err(|refusal| vec![refusal])
 }
 
-async fn run(NodeFile { config, metrics, .. }: NodeFile, file: PathBuf, starts_service: bool) -> Result<(), Refusal> {
+async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<(), Refusal> {
+    let (config, metrics) = (&loaded.config, loaded.metrics);
     let stop = stopped()?;
     let mut socket = LocalSocket::bind(&config.socket)?;
     if config.socket.starts_with("/run/landfall") && rustix::process::geteuid().is_root() {
@@ -66,11 +67,12 @@ async fn run(NodeFile { config, metrics, .. }: NodeFile, file: PathBuf, starts_s
     }
     let vm_path = config.vm_service.as_ref().map(|service| service.path.clone());
     let service = vm_path.as_ref().map(|path| Arc::new(Remote::new(service_socket(path))) as Arc<dyn VmService>);
-    let agent = Agent::start(config, Seams::machine(), service).await?;
+    let agent = Agent::start_from(loaded, Seams::machine(), service).await?;
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
     let operations = operations::of(&agent);
     tokio::spawn(systemd::report(operations.clone()));
     tokio::spawn(operations::watch_peers(agent.clone()));
+    tokio::spawn(operations::stay_reachable(agent.clone()));
     if let Some(address) = metrics {
         tokio::spawn(serve_metrics(address, operations.clone()));
     }

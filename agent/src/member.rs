@@ -14,7 +14,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::TurnedAway;
 use landfall_proto::message::join::Welcome;
-use landfall_proto::model::{Command, Found, MemberList, Proposal};
+use landfall_proto::model::{Command, External, Found, MemberList, Proposal};
 use landfall_proto::seam::Outside;
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::Trust;
@@ -67,6 +67,8 @@ use landfall_vm::config::NodeConfig;
 pub struct MemberSetup {
     /// The node's file.
     pub config: Arc<NodeConfig>,
+    /// How else other sites reach it.
+    pub external: External,
     /// Time, randomness, network, cryptography.
     pub outside: Outside,
     /// Who it is to others.
@@ -157,6 +159,7 @@ impl Membership {
     pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
         // Before consensus begins: a left-over address is gone before this node votes again.
         let cap_address = setup.cap_address(&enrolment.found).await?;
+        let external = setup.external.clone();
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
         let remembered = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
@@ -177,6 +180,7 @@ impl Membership {
             me,
             name: enrolment.node.clone(),
             config,
+            external,
             outside,
             gate: Gate::new(new, &consensus),
             consensus,

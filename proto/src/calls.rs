@@ -4,15 +4,17 @@
 //! twice, where the connection it was sent on turns out to be dead: every request is idempotent, or carries a
 //! [`crate::id::RequestId`], or names the term or epoch that it holds for.
 
+mod error;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -24,67 +26,9 @@ use crate::id::Fingerprint;
 use crate::level::Level;
 use crate::limits::{KEEP_ALIVE, POOL_MAX, SILENT_AFTER};
 use crate::redirects::{NodeAddresses, Redirects};
-use crate::refusal::{Class, Refusal};
+use crate::routes::{Route, Ways};
 use crate::trust::Caller;
-
-/// Why a call gave no answer.
-#[derive(Clone, Debug, Error)]
-pub enum CallError {
-    /// There was no connection: nothing was sent.
-    #[error(transparent)]
-    Dial(#[from] DialError),
-    /// The other side closed the connection and says why. The request may have been carried out.
-    #[error("{close}: {reason}")]
-    Closed {
-        /// The code.
-        close: Close,
-        /// The sentence.
-        reason: String,
-    },
-    /// The connection died. The request may have been carried out.
-    #[error("the connection was lost: {0}")]
-    Lost(String),
-    /// Nothing at all came back on the connection. The request may have been carried out.
-    #[error("the other side has stopped responding")]
-    Silent,
-    /// No answer in time. The request may have been carried out.
-    #[error("no answer within {:.1} s", .0.as_secs_f32())]
-    Late(Duration),
-    /// Request or answer is not what the protocol allows.
-    #[error("{0}")]
-    Protocol(String),
-    /// The agent there is too old for this: nothing was sent.
-    #[error("{address} runs an older version of Landfall: it speaks level {speaks}, this request needs level {needs}")]
-    TooOld {
-        /// Where it answers.
-        address: std::net::SocketAddr,
-        /// What it speaks.
-        speaks: Level,
-        /// What would be needed.
-        needs: Level,
-    },
-    /// Too many connections are kept already: nothing was sent.
-    #[error("{POOL_MAX} connections are open already")]
-    Full,
-}
-
-impl From<CallError> for Refusal {
-    fn from(error: CallError) -> Self {
-        let text = error.to_string();
-        match error {
-            CallError::Dial(error) => error.into(),
-            CallError::Closed { close, .. } if !close.is_passing() => {
-                Self::new(Class::Refused, "not_admitted", text).remedy(close.remedy())
-            }
-            CallError::Closed { .. } | CallError::Lost(_) | CallError::Silent | CallError::Late(_) => {
-                Self::new(Class::Unreachable, "unreachable", text)
-            }
-            CallError::Protocol(_) => Self::new(Class::Failed, "protocol", text).remedy(Self::UPGRADE),
-            CallError::TooOld { .. } => Self::new(Class::Refused, "older_version", text).remedy(Self::UPGRADE),
-            CallError::Full => Self::new(Class::Failed, "too_many_connections", text),
-        }
-    }
-}
+pub use error::CallError;
 
 /// A stream of its own, and the connection that it must not outlive.
 #[derive(Debug)]
@@ -107,6 +51,8 @@ struct Pool {
     data: Endpoint,
     slots: Mutex<BTreeMap<Key, Slot>>,
     redirects: Redirects,
+    /// Whether nodes of other sites are dialled where they were heard.
+    calls_back: AtomicBool,
 }
 
 type Key = (Target, Alpn);
@@ -115,13 +61,19 @@ type Dialled = Option<Result<Link, DialError>>;
 #[derive(Debug)]
 enum Slot {
     Dialling(watch::Receiver<Dialled>),
-    Open(Link),
+    Open(Link, Route),
 }
 
 impl Calls {
     /// Calls through an agent's two endpoints.
     pub fn new(control: Endpoint, data: Endpoint) -> Self {
-        Self(Arc::new(Pool { control, data, slots: Mutex::default(), redirects: Redirects::default() }))
+        Self(Arc::new(Pool {
+            control,
+            data,
+            slots: Mutex::default(),
+            redirects: Redirects::default(),
+            calls_back: true.into(),
+        }))
     }
 
     /// The endpoint that calls of `alpn` go through.
@@ -227,20 +179,60 @@ impl Calls {
     /// The kept connection to `to`, if one is open: never waits, never dials.
     pub fn open_link(&self, to: &Target, alpn: Alpn) -> Option<Link> {
         match self.0.slots.lock().get(&(to.clone(), alpn)) {
-            Some(Slot::Open(link)) if !link.is_closed() => Some(link.clone()),
+            Some(Slot::Open(link, _)) if !link.is_closed() => Some(link.clone()),
             _ => None,
         }
+    }
+
+    /// How the kept connection to `to` was made.
+    pub fn route(&self, to: &Target, alpn: Alpn) -> Option<Route> {
+        match self.0.slots.lock().get(&(to.clone(), alpn)) {
+            Some(Slot::Open(_, route)) => Some(*route),
+            _ => None,
+        }
+    }
+
+    /// A connection to `to` that is not kept, over the first way that works.
+    pub async fn dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
+        dial(self.endpoint(alpn), self.ways(to, alpn), to, alpn).await
+    }
+
+    /// Dials no node where it was heard, like versions before level 4. For tests of a line that passes one way.
+    pub fn never_call_back(&self) {
+        self.0.calls_back.store(false, Ordering::Relaxed);
+    }
+
+    /// Replaces each kept connection over TCP for which UDP works by now.
+    pub async fn return_to_udp(&self) {
+        let over_tcp = |(key, slot): (&Key, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
+        let keys: Vec<Key> = self.0.slots.lock().iter().filter_map(over_tcp).collect();
+        let tries = keys.into_iter().map(async |(to, alpn)| {
+            let dialled = dial(self.endpoint(alpn), self.ways(&to, alpn).without_tcp(), &to, alpn).await;
+            let Some((link, route)) = dialled.ok().filter(|(_, route)| *route != Route::Tcp) else { return };
+            let old = self.0.slots.lock().insert((to, alpn), Slot::Open(link, route));
+            if let Some(Slot::Open(old, _)) = old {
+                old.close(Close::Replaced, "UDP works again");
+            }
+        });
+        futures_util::future::join_all(tries).await;
+    }
+
+    fn ways(&self, to: &Target, alpn: Alpn) -> Ways {
+        let (role, calls_back) = (Role::of(alpn), self.0.calls_back.load(Ordering::Relaxed));
+        Ways::to_peer(self.endpoint(alpn), role, to, calls_back).unwrap_or_else(|| {
+            Ways::listed(self.0.redirects.other(to.key.as_ref(), role, to.address).into_iter().chain([to.address]))
+        })
     }
 
     /// Closes the kept connections whose other end `of` picks.
     pub fn drop_where(&self, of: impl Fn(&Caller) -> bool) {
         let mut dropped = Vec::new();
         self.0.slots.lock().retain(|_, slot| match slot {
-            Slot::Open(link) if of(&link.caller()) => {
+            Slot::Open(link, _) if of(&link.caller()) => {
                 dropped.push(link.clone());
                 false
             }
-            Slot::Open(_) | Slot::Dialling(_) => true,
+            Slot::Open(_, _) | Slot::Dialling(_) => true,
         });
         for link in dropped {
             link.close(Close::Done, "no longer needed");
@@ -250,7 +242,7 @@ impl Calls {
     /// The link, and whether it was kept from before.
     async fn link_or_dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, bool), CallError> {
         match self.slot(to, alpn)? {
-            Slot::Open(link) => Ok((link, true)),
+            Slot::Open(link, _) => Ok((link, true)),
             Slot::Dialling(mut result) => {
                 let dialled = result.wait_for(Option::is_some).await.map(|dialled| dialled.clone());
                 match dialled {
@@ -267,14 +259,14 @@ impl Calls {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
         match slots.get(&key) {
-            Some(Slot::Open(link)) if !link.is_closed() => return Ok(Slot::Open(link.clone())),
+            Some(Slot::Open(link, route)) if !link.is_closed() => return Ok(Slot::Open(link.clone(), *route)),
             Some(Slot::Dialling(result)) if result.borrow().is_none() && result.has_changed().is_ok() => {
                 return Ok(Slot::Dialling(result.clone()));
             }
             _ => {}
         }
         if slots.len() >= POOL_MAX {
-            slots.retain(|_, slot| matches!(slot, Slot::Open(link) if !link.is_closed()));
+            slots.retain(|_, slot| matches!(slot, Slot::Open(link, _) if !link.is_closed()));
             if slots.len() >= POOL_MAX {
                 return Err(CallError::Full);
             }
@@ -292,13 +284,9 @@ impl Calls {
         let endpoint = self.endpoint(alpn).clone();
         let pool = Arc::downgrade(&self.0);
         let runtime = endpoint.outside().net.runtime();
-        let announced = self.0.redirects.other(to.key.as_ref(), Role::of(alpn), to.address);
+        let ways = self.ways(&to, alpn);
         runtime.spawn(Box::pin(async move {
-            let mut dialled =
-                endpoint.dial(&Target { address: announced.unwrap_or(to.address), ..to.clone() }, alpn).await;
-            if dialled.is_err() && announced.is_some() {
-                dialled = endpoint.dial(&to, alpn).await;
-            }
+            let dialled = dial(&endpoint, ways, &to, alpn).await;
             if let Some(pool) = pool.upgrade() {
                 let mut slots = pool.slots.lock();
                 let key = (to, alpn);
@@ -306,12 +294,12 @@ impl Calls {
                     matches!(slots.get(&key), Some(Slot::Dialling(now)) if now.same_channel(&result.subscribe()));
                 if mine {
                     match &dialled {
-                        Ok(link) => drop(slots.insert(key, Slot::Open(link.clone()))),
+                        Ok((link, route)) => drop(slots.insert(key, Slot::Open(link.clone(), *route))),
                         Err(_) => drop(slots.remove(&key)),
                     }
                 }
             }
-            result.send_replace(Some(dialled));
+            result.send_replace(Some(dialled.map(|(link, _)| link)));
         }));
     }
 
@@ -319,12 +307,17 @@ impl Calls {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
         let removed = match slots.get(&key) {
-            Some(Slot::Open(kept)) if kept.is(link) => slots.remove(&key),
+            Some(Slot::Open(kept, _)) if kept.is(link) => slots.remove(&key),
             _ => None,
         };
         drop(slots);
         drop(removed);
     }
+}
+
+async fn dial(endpoint: &Endpoint, ways: Ways, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
+    let at = |address| async move { endpoint.dial(&Target { address, ..to.clone() }, alpn).await };
+    ways.race(endpoint, to.address, at).await
 }
 
 fn check_level(link: &Link, needs: Level) -> Result<(), CallError> {
@@ -348,6 +341,10 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.is_closed() => {
             Err(lost(link, "it was closed before the answer"))
         }
+        // Only an older version ends a stream because it cannot read the request.
+        Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.level() == Level::OWN => {
+            Err(CallError::Lost(format!("{} gave the request up", link.remote())))
+        }
         Err(error) => Err(CallError::Protocol(format!("{} did not answer: {error}", link.remote()))),
     }
 }
@@ -364,7 +361,7 @@ fn lost(link: &Link, what: &str) -> CallError {
     }
 }
 
-/// Returns once no packet at all has arrived on a connection for [`SILENT_AFTER`] after the request: a node that runs
+/// Returns once no packet at all has arrived on a connection for [`SILENT_AFTER`] and two round trips after the request: a node that runs
 /// at least acknowledges it. An address that has moved to another node looks like this, since that node does not know
 /// the connection.
 ///
@@ -374,7 +371,7 @@ async fn fell_silent(link: &Link) {
     let received = || link.connection().stats().udp_rx.datagrams;
     let (mut before, mut patience) = (received(), SILENT_AFTER);
     loop {
-        sleep(patience).await;
+        sleep(patience + 2 * link.connection().rtt()).await;
         match received() {
             now if now == before => return,
             now => before = now,

@@ -147,6 +147,7 @@ mod tests {
             cap: "r-broker-cap.contoso.com".parse().unwrap(),
             agents: vec!["10.0.0.11:7443".parse().unwrap(), "[fd00::2]:7443".parse().unwrap()],
             expires_at: UnixMillis(1_800_000_000_000),
+            outside: Default::default(),
         }
     }
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 /// A control frame, without its length prefix. Every control message must fit: the largest is a member list of
-/// [`MEMBERS_MAX`] members with the longest names (about 50 KiB, held by a test); lists of points and settings are
+/// [`MEMBERS_MAX`] members with the longest names (about 70 KiB, held by a test); lists of points and settings are
 /// smaller by their own bounds.
-pub const CONTROL_FRAME_MAX: usize = 64 * 1024;
+pub const CONTROL_FRAME_MAX: usize = 80 * 1024;
 
 /// A data frame: one extent of content, or the hashes of one comparison, each with its header.
 pub const DATA_FRAME_MAX: usize = 1024 * 1024;

@@ -125,6 +125,10 @@ impl Net for MachineNet {
         found.extend(addresses_v6(&read("/proc/net/if_inet6")));
         found
     }
+
+    fn resolve(&self, name: &str) -> futures_util::future::BoxFuture<'static, Vec<IpAddr>> {
+        Box::pin(crate::names::resolve(name.to_owned()))
+    }
 }
 
 /// Keeps the kernel from holding datagrams back, which QUIC would take for a slow line. A stream works without it too.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustls::crypto::CryptoProvider;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -63,7 +64,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// A TCP stream that is being opened.
-pub type Connecting = futures_util::future::BoxFuture<'static, std::io::Result<Box<dyn ByteStream>>>;
+pub type Connecting = BoxFuture<'static, std::io::Result<Box<dyn ByteStream>>>;
 
 /// The TCP streams that arrive at one port, each with its source.
 pub type Accepting = futures_util::stream::BoxStream<'static, std::io::Result<(Box<dyn ByteStream>, SocketAddr)>>;
@@ -85,6 +86,10 @@ pub trait Net: Send + Sync + fmt::Debug {
     /// The addresses that sockets can have here; none where that is not known.
     fn addresses(&self) -> Vec<IpAddr> {
         Vec::new()
+    }
+    /// The addresses of a host name; none if it does not resolve.
+    fn resolve(&self, _name: &str) -> BoxFuture<'static, Vec<IpAddr>> {
+        Box::pin(async { Vec::new() })
     }
 }
 

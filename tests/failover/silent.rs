@@ -1,13 +1,15 @@
-//! A site that does not answer: behind NAT it is heard all the same; once it is dead, its loss stops growing.
+//! A site that does not answer: on a line that passes one way it is heard all the same; once it is dead, its loss stops growing.
 
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;
 
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, failover, goes_on, quick, refused, runs, workload};
 
-/// A hub of two nodes, and a branch whose ports lead nowhere, which sends its VM to the hub.
+/// A hub of two nodes that do not call back, and a branch whose ports lead nowhere, which sends its VM to the hub.
 fn hub_and_branch() -> (Cluster, Cluster) {
-    let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(quick("r1")).spec(quick("r2")).start();
+    let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(quick("r1")).spec(quick("r2"));
+    let testing = toml::toml! { interval_ms = 300 never_call_back = true };
+    let hub = hub.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start();
     let mut spec = quick("p1");
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:10".into());
@@ -31,7 +33,7 @@ fn has_only_the_warning(node: &Node) {
 }
 
 #[test]
-fn a_site_behind_nat_is_not_silent_until_it_dies_and_then_its_loss_has_two_figures() {
+fn a_site_that_cannot_be_called_is_not_silent_until_it_dies_and_then_its_loss_has_two_figures() {
     let (hub, branch) = hub_and_branch();
     has_only_the_warning(branch.first());
     for node in hub.nodes() {

@@ -237,6 +237,7 @@ async fn pair(code: &str, at: SocketAddr) -> (Endpoint, Calls, BrokerClient) {
         control: own,
         data: own,
         witness: false,
+        outside: Default::default(),
     };
     let list = MemberList {
         cap: cap.clone(),

@@ -1,6 +1,7 @@
 //! The CAP's address in real kernels: three agents, each in a network namespace of its own, on a network of their own and
 //! one where clients are, and whatever can be done to them. All the while an auditor asks every kernel every 10 ms who has
 //! the address, and every agent whether it acts; and a client places and locates through the address alone.
+//! `nat` puts a branch behind a router instead.
 //!
 //! Needs root and network namespaces; elsewhere each test says loudly that it is skipped (`LANDFALL_NEED_NETNS` makes that
 //! a failure). The long form repeats the faults twenty times, and prints how long the address was away.
@@ -11,6 +12,7 @@ mod beside;
 mod client;
 mod deaths;
 mod faults;
+mod nat;
 mod net;
 mod stage;
 

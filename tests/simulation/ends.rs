@@ -66,7 +66,16 @@ impl End {
         let bind = |role, port| Endpoint::bind(&outside, role, at(port), trust.clone(), identity.clone()).unwrap();
         let (control, data) = (bind(Role::Control, PORT), bind(Role::Data, PORT + 1));
         let key = key.fingerprint();
-        let member = Member { id, node, fqdn, key, control: at(PORT), data: at(PORT + 1), witness: false };
+        let member = Member {
+            id,
+            node,
+            fqdn,
+            key,
+            control: at(PORT),
+            data: at(PORT + 1),
+            witness: false,
+            outside: Default::default(),
+        };
         let calls = Calls::new(control.clone(), data.clone());
         Self { control, data, calls, cap: cap.clone(), trust, member }
     }

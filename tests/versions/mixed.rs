@@ -98,3 +98,27 @@ fn change_back(node: &Node) {
     node.start();
     node.wait_ready();
 }
+
+#[test]
+fn an_outside_address_reaches_a_peer_once_that_is_upgraded() {
+    let Some(old) = released("an outside address").pop() else { return };
+    let r = one(Path::new(NEW), "Cluster-R", "r.example.test", "r1");
+    let p = one(&old, "Cluster-P", "p.example.test", "p1");
+    replicate(&p, &r);
+    let (r1, p1) = (r.first(), p.first());
+    let outside = format!("localhost:{}", r1.ports().0.port());
+    let file = std::fs::read_to_string(r1.config_file()).unwrap();
+    std::fs::write(r1.config_file(), format!("outside = \"{outside}\"\n{file}")).unwrap();
+    let before = p1.cli(["peer", "list"])[0]["position"].clone();
+    change(r1, NEW);
+    eventually(LONG, "the older peer to get the new list", || {
+        let peers = p1.cli(["peer", "list"]);
+        if peers[0]["position"] != before { Ok(()) } else { Err(peers.to_string()) }
+    });
+    goes_on(r1);
+    change(p1, NEW);
+    eventually(LONG, "the upgraded peer to get the address", || {
+        let peers = p1.try_cli(["peer", "list"]).map_err(|failure| failure.to_string())?;
+        if peers[0]["members"][0]["outside"] == outside.as_str() { Ok(()) } else { Err(peers.to_string()) }
+    });
+}

@@ -200,7 +200,7 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
                 let remedy = format!(
                     "allow UDP to {address} through firewalls and NAT in both directions; `advertise` in the file of \
-                     {to} sets the address that it announces"
+                     {to} sets the address that it announces, `outside` the one for other sites"
                 );
                 found.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
             }

@@ -37,7 +37,8 @@ fn commit(state: &mut State, command: Command) -> Result<Outcome, Refusal> {
 fn founded(site: &str) -> State {
     let (control, data) = (name("10.0.0.1:7443"), name("10.0.0.1:7444"));
     let (node, fqdn, key) = (name("n1"), name(&format!("n1.{site}.test")), Fingerprint([site.as_bytes()[0]; 32]));
-    let founder = Member { id: Found::FOUNDER, node, fqdn, key, control, data, witness: false };
+    let founder =
+        Member { id: Found::FOUNDER, node, fqdn, key, control, data, witness: false, outside: Default::default() };
     let (cluster, cap, ca) = (name(site), name(&format!("{site}.test")), site.repeat(50).into_bytes());
     let found = Found { cluster, cap, cluster_id: 9, ca, timing: Timing::STANDARD, cap_address: None, founder };
     let changes = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();

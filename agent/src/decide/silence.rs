@@ -18,6 +18,9 @@ pub const LISTEN: Duration = Duration::from_secs(6);
 /// For so long, what a site sent before it died may still arrive.
 pub const IN_FLIGHT: Duration = Duration::from_millis(500);
 
+/// A round trip that no line takes unless its queue is full: one over a satellite takes 0.6 s.
+const SLOW_FROM: Duration = Duration::from_secs(1);
+
 /// What is known of a peer that does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unanswered {
@@ -62,10 +65,22 @@ pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
              home after a failover"
         ),
         remedy: format!(
-            "forward the control and data ports (UDP) of each node of {sender}, and name the outside address as \
-             `advertise` in that node's file"
+            "upgrade the nodes of both sites; or forward the control and data ports (UDP) of each node of {sender}, and \
+             name the router's address as `advertise` in that node's file"
         ),
     }
+}
+
+/// The finding about a `line` whose round trip takes so long that questions to the other node run out of time.
+pub fn slow_line(line: String, round_trip: Duration) -> Option<Finding> {
+    (round_trip >= SLOW_FROM).then(|| Finding {
+        level: Level::Warning,
+        code: "slow_line".to_owned(),
+        about: line,
+        message: format!("the line is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
+        remedy: "find what fills the line, or turn on its router's queue management (SQM); replication goes on"
+            .to_owned(),
+    })
 }
 
 #[cfg(test)]

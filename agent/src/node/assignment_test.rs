@@ -99,6 +99,7 @@ fn member(key: u8) -> Member {
         control: format!("10.0.0.{key}:7443").parse().unwrap(),
         data: format!("10.0.0.{key}:7444").parse().unwrap(),
         witness: false,
+        outside: Default::default(),
     }
 }
 

@@ -75,6 +75,8 @@ pub struct Node {
     pub name: NodeName,
     /// Its file.
     pub config: Arc<NodeConfig>,
+    /// How else other sites reach it, by its file.
+    pub external: landfall_proto::model::External,
     /// Time, randomness, network, cryptography.
     pub outside: Outside,
     /// The committed state and who leads.

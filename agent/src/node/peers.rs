@@ -9,7 +9,7 @@ use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
 use landfall_proto::message::control::{ControlAnswer, News};
-use landfall_proto::model::{CaLine, Command, MemberList, Peer};
+use landfall_proto::model::{CaLine, Command, External, MemberList, Peer};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
@@ -22,6 +22,7 @@ use crate::node::assignment;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use crate::node::question::{Question, Reply};
+use crate::node::reach;
 use crate::node::targets::peer_targets;
 use landfall_api::events::Happening;
 
@@ -98,8 +99,8 @@ pub fn outdated(node: &Node, cap: &Fqdn) -> Option<Refusal> {
 /// Commits a peer's list if it is newer than the committed one, or the committed one has not been confirmed for long.
 pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
-    let list = list.known_at(state.level);
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
+    let list = with_given(list.known_at(state.level), &peer.list);
     let age = node.outside.clock.wall().0.saturating_sub(peer.confirmed_at.0);
     let stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
     if list.position > peer.list.position
@@ -117,6 +118,17 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+/// `list` with the addresses that `peer connect` gave for nodes of the list `before`, unless they announce others by now.
+pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
+    for member in list.members.iter_mut().filter(|member| member.outside.0.address.is_none()) {
+        let given = before.by_key(&member.key).filter(|old| old.outside.0.is_given && old.control == member.control);
+        if let Some(old) = given {
+            member.outside.0 = External { tcp_port: member.outside.0.tcp_port, ..old.outside.0.clone() };
+        }
+    }
+    list
 }
 
 /// Sends this cluster's list to every peer when it has changed, and hourly. Only the owner does.
@@ -182,7 +194,7 @@ impl Silence {
 }
 
 /// Exchanges members and CAs with one peer, through the first of its nodes that answers.
-async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
+pub async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     let mut own = own_news(&node.state(), &peer.list.cap)?;
     own.list = own.list.known_at(peer.list.level.0);
     let theirs = first_answer(node, peer, &question::members(own)).await??;
@@ -225,7 +237,7 @@ pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -
     // A node with an open connection has answered lately.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let asks = targets.into_iter().chain(own).map(|target| async move {
-        let answer = question.ask(&node.calls, &target, PEER_DEADLINE).await;
+        let answer = question.ask(&node.calls, &target, reach::allowing(node, &target, PEER_DEADLINE)).await;
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
     let answer = first_of(asks, PEER_PATIENCE_EACH).await;

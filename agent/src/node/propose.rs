@@ -307,6 +307,7 @@ mod tests {
                 control: address,
                 data: address,
                 witness: false,
+                outside: Default::default(),
             };
             let found = Found {
                 cluster: "Cluster-R".parse().unwrap(),

@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt};
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
-use landfall_proto::endpoint::Link;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::control::Reach;
-use landfall_proto::model::{Member, MemberList};
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
+use super::lines::try_all;
 use super::{authorizing, cap_address, clusters, storing};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
@@ -23,8 +20,6 @@ use crate::decide::silence;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
 use crate::node::Node;
-use crate::node::question;
-use crate::node::reach::{self, Way};
 use crate::node::sight;
 use crate::vms::parts::Parts;
 use crate::vms::status;
@@ -35,22 +30,6 @@ use landfall_api::shapes::wait::WaitSeconds;
 
 /// The default time limit: two failing handshakes in a row, and a margin.
 pub const DEFAULT_SECONDS: u64 = 10;
-
-/// Nodes that are tried at one time: each costs three connections.
-const AT_ONCE: usize = 16;
-
-/// How long another node may take to say what its clock reads.
-const CLOCK_DEADLINE: Duration = Duration::from_secs(3);
-
-/// How long another node may take to try this one: a handshake that fails takes three seconds.
-const BACK_DEADLINE: Duration = Duration::from_secs(5);
-
-/// What trying one other node gave.
-struct Tried {
-    lines: Vec<LineFact>,
-    clock: Option<(String, i64)>,
-    certificate: Option<(String, UnixMillis)>,
-}
 
 /// Checks everything, for at most `wait`.
 pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
@@ -74,12 +53,15 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     if let Some(fact) = &mut facts.cap_address {
         fact.dialled = dialled;
     }
+    let mut routes = Vec::new();
     for (label, cap, tried) in others {
         match tried {
             Some(mut tried) => {
                 let one_way = one_way(control, &state, &cap, &mut tried.lines);
                 facts.noted.extend(one_way.filter(|finding| !facts.noted.contains(finding)));
                 facts.lines.extend(tried.lines);
+                routes.extend(tried.routes);
+                facts.noted.extend(tried.round_trip.and_then(|(line, time)| silence::slow_line(line, time)));
                 facts.clocks.extend(tried.clock);
                 facts.certificates.extend(tried.certificate);
             }
@@ -97,6 +79,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         Err(_) => facts.unfinished.push("vm list".to_owned()),
     }
     let found = findings(&facts);
+    routes.sort();
     Ok(DoctorReport {
         node: node.name.clone(),
         at: facts.now.into(),
@@ -104,6 +87,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         checks: facts.checks(),
         causes: crate::decide::causes::causes(&state, &found),
         findings: found,
+        routes,
     })
 }
 
@@ -228,82 +212,4 @@ fn node_fact(
         settings_behind: behind && !candidate.witness,
         rooms: rooms.collect(),
     }
-}
-
-/// Tries every other member and every peer's agents, several at a time; `None` for one that took too long.
-async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Fqdn, Option<Tried>)> {
-    let own = state.member_list();
-    let peers = state.peers.values().map(|peer| (&peer.list, true));
-    let lists: Vec<(&MemberList, bool)> = own.iter().map(|list| (list, false)).chain(peers).collect();
-    let others = lists.into_iter().flat_map(|(list, peer)| {
-        list.members.iter().filter(move |member| peer || member.id != node.me).map(move |member| (list, member, peer))
-    });
-    let tries = others.map(|(list, member, peer)| async move {
-        // Nodes of two clusters may have the same name.
-        let label = if peer { member.fqdn.to_string() } else { member.node.to_string() };
-        let tried = timeout_at(end, try_one(node, list, member, &label)).await.ok();
-        (label, list.cap.clone(), tried)
-    });
-    stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE).collect().await
-}
-
-async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -> Tried {
-    let way = |port| Way::to(&list.cap, member, port);
-    let control = way(Alpn::Control);
-    let talk = async {
-        let (clock, asked) = (&node.outside.clock, node.outside.clock.now());
-        let answer = question::clock().ask(&node.calls, &control.target, CLOCK_DEADLINE).await;
-        // The clock was read about half-way between question and answer.
-        let half = u64::try_from(clock.now().since(asked).as_millis() / 2).unwrap_or(u64::MAX);
-        let theirs = match answer {
-            Ok(Ok(theirs)) => theirs,
-            Ok(Err(refusal)) => return (Err(refusal.message), None, None, None),
-            Err(error) => return (Err(error.to_string()), None, None, None),
-        };
-        let ours = clock.wall().0.saturating_sub(half);
-        let ahead = i64::try_from(i128::from(theirs.0) - i128::from(ours)).unwrap_or(i64::MAX);
-        let link = node.calls.open_link(&control.target, Alpn::Control);
-        let until = link.as_ref().and_then(Link::certificate).and_then(|leaf| node.trust.view().expires_at(&leaf));
-        let mtu = match &link {
-            Some(link) => Some(reach::settled_mtu(link).await),
-            None => None,
-        };
-        let back = question::reach_back().ask(&node.calls, &control.target, BACK_DEADLINE).await;
-        (Ok(mtu), Some(ahead), until, Some(back))
-    };
-    let data = way(Alpn::Data);
-    let ((there, ahead, until, back), carried) = tokio::join!(talk, reach::dial(node, &data));
-    let (me, own) = (node.name.as_str(), own_addresses(node));
-    let line = |from: &str, to: &str, port, address: &str, outcome| LineFact {
-        from: from.to_owned(),
-        to: to.to_owned(),
-        port,
-        address: address.to_owned(),
-        outcome,
-    };
-    let mut lines = vec![
-        line(me, label, "control", &member.control.to_string(), there),
-        line(me, label, "data", &member.data.to_string(), carried),
-    ];
-    match back {
-        Some(Ok(Ok((control, data)))) => {
-            for (port, reach, address) in [("control", control, &own.0), ("data", data, &own.1)] {
-                let Reach { mtu, fault } = reach;
-                lines.push(line(label, me, port, address, fault.map_or(Ok(mtu), Err)));
-            }
-        }
-        Some(Ok(_)) => lines.push(line(label, me, "control", &own.0, Err("it could not be checked".to_owned()))),
-        Some(Err(error)) => lines.push(line(label, me, "control", &own.0, Err(error.to_string()))),
-        // It was not reached at all, which is already reported.
-        None => {}
-    }
-    let label = || label.to_owned();
-    Tried { lines, clock: ahead.map(|ahead| (label(), ahead)), certificate: until.map(|until| (label(), until)) }
-}
-
-/// What this node announces.
-fn own_addresses(node: &Node) -> (String, String) {
-    let state = node.state();
-    let own = state.members.get(&node.me);
-    own.map_or_else(Default::default, |own| (own.control.to_string(), own.data.to_string()))
 }

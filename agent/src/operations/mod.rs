@@ -6,7 +6,10 @@ mod clusters;
 mod doctor;
 mod draining;
 mod leaving;
+mod lines;
+mod pairing;
 mod policy;
+mod reachable;
 mod recovering;
 mod rotating;
 mod steering;
@@ -14,6 +17,7 @@ mod storing;
 mod time_zone;
 mod watching;
 
+pub use reachable::stay_reachable;
 pub use watching::watch_peers;
 
 use std::sync::Arc;
@@ -235,13 +239,13 @@ impl Operations for Agent {
     }
 
     async fn peer_invite(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-        policy::peer_invite(&self.control()?.node, request).await
+        pairing::peer_invite(&self.control()?.node, request).await
     }
 
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
         let node = self.control()?.node;
         let endpoint = node.calls.endpoint(Alpn::Join).clone();
-        policy::peer_accept(&node, &endpoint, request).await
+        pairing::peer_accept(&node, &endpoint, request).await
     }
 
     async fn peer_list(&self) -> Result<Vec<PeerStatus>, Refusal> {

@@ -5,13 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use landfall_proto::endpoint::Endpoint;
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, Revision};
-use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::message::join::{Ask, JoinAnswer};
-use landfall_proto::model::{Command, Member, Outcome, Peer, TicketKind};
+use landfall_proto::model::{Command, Member, Outcome, Peer};
 use landfall_proto::seam::Time;
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::feed::{Notice, Watcher};
 use landfall_store::settings::{self, DECLARATIONS, Declaration, Shown};
@@ -19,22 +16,19 @@ use landfall_store::state::SettingsChange;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::cluster::membership::join;
 use crate::decide::peer_list;
 use crate::gossip::Seen;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
-use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use crate::node::question::Reply;
 use crate::node::targets::control_target;
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
-use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
+use landfall_api::shapes::peer::{PeerMember, PeerRemoved, PeerStatus};
 use landfall_api::shapes::settings::{SettingChange, Settings, SettingsEvent, SettingsRevision, SettingsSet};
-use landfall_api::shapes::token::ttl;
 use landfall_api::shapes::vm::{Health, NamedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_vm::service::SettingsView;
@@ -231,34 +225,6 @@ impl Watching {
     }
 }
 
-/// Makes a pairing code.
-pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-    let life = Duration::from_secs(ttl(request.ttl_seconds)?);
-    let (invitation, ticket) = join::invite(node, TicketKind::Pair, life).await?;
-    Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
-}
-
-/// Pairs with the cluster that made a code.
-pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
-    let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
-    if node.state().cap() == Some(&invitation.cap) {
-        return Err(Refusal::new(Class::Refused, "own_code", "this cluster itself made the code")
-            .field("code")
-            .remedy("run `landfall peer accept CODE` in the other cluster"));
-    }
-    let own = join::own_record(node)?;
-    let answer = join::ask(endpoint, &invitation, &Ask::Pair { peer: Box::new(own) }).await?;
-    let JoinAnswer::Paired(peer) = answer else {
-        return Err(mismatched("the peer"));
-    };
-    let cap = peer.list.cap.clone();
-    node.proposer.commit(Command::Pair { peer: Box::new(peer.known_at(node.state().level)), ticket: None }).await?;
-    node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
-    let state = node.state();
-    let peer = state.peers.get(&cap).ok_or_else(no_quorum)?;
-    Ok(peer_status(node, peer))
-}
-
 /// The peers, by CAP.
 pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
@@ -272,7 +238,7 @@ pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
     node.state().peers.values().map(status).collect()
 }
 
-fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
+pub(super) fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
     let refusal = peer_list::refusal(peer, node.outside.clock.wall());
     PeerStatus {
         cap: peer.list.cap.clone(),
@@ -290,6 +256,8 @@ fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
             .map(|member| PeerMember {
                 node: member.node.clone(),
                 address: member.control,
+                outside: member.outside.0.address.clone(),
+                tcp_port: member.outside.0.tcp_port,
                 witness: member.witness,
                 fqdn: Some(member.fqdn.clone()),
             })

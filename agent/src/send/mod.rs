@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
+use landfall_proto::alpn::Alpn;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, NodeName, Root, UnixMillis};
@@ -340,6 +341,7 @@ impl Sender {
         let place = self.places.take(target.address).await;
         let opened = Session::open(&self.node.calls, &target, place, &hello, meter).await?;
         self.received_at(at);
+        self.figures.send_modify(|figures| figures.route.0 = self.node.calls.route(&target, Alpn::Data));
         Ok(opened)
     }
 

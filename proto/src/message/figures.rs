@@ -83,4 +83,6 @@ pub struct SenderFigures {
     pub limited_to_kbit: Option<u64>,
     /// How the VM is read.
     pub reading: Since<3, ReadingFigures>,
+    /// How the holder was reached last.
+    pub route: Since<4, Option<crate::routes::Route>>,
 }

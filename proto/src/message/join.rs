@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Fingerprint, MemberId, NodeName, UnixMillis};
+use crate::level::Since;
 use crate::message::ca::CaKey;
-use crate::model::{CaLine, Found, MemberList, Peer};
+use crate::model::{CaLine, External, Found, HostPort, MemberList, Peer};
 use crate::refusal::Refusal;
 
 /// A request of a node or cluster that is not trusted yet.
@@ -93,6 +94,8 @@ pub struct Invitation {
     pub agents: Vec<SocketAddr>,
     /// Past this time it admits nothing.
     pub expires_at: UnixMillis,
+    /// How else another site reaches the `agents`, in their order; empty if there is no other way.
+    pub outside: Since<4, Vec<External>>,
 }
 
 /// The ticket of a request that needs none: the asker's key is on a member list already, and its TLS handshake proves it.
@@ -104,7 +107,23 @@ impl Invitation {
     /// no secret.
     pub fn by_key(cap: crate::id::Fqdn, ca: Fingerprint, address: SocketAddr) -> Self {
         let expires_at = UnixMillis(u64::MAX);
-        Self { ticket: BY_KEY, secret: [0; 32], ca, cap, agents: vec![address], expires_at }
+        Self { ticket: BY_KEY, secret: [0; 32], ca, cap, agents: vec![address], expires_at, outside: Since::default() }
+    }
+
+    /// As [`Invitation::by_key`], to an agent that may be known by a name.
+    pub fn by_key_at(cap: crate::id::Fqdn, ca: Fingerprint, address: HostPort) -> Self {
+        if let Some(address) = address.address() {
+            return Self::by_key(cap, ca, address);
+        }
+        let unspecified = SocketAddr::from(([0; 4], address.port()));
+        let outside = Since(vec![External { address: Some(address), ..External::default() }]);
+        Self { outside, ..Self::by_key(cap, ca, unspecified) }
+    }
+
+    /// How else another site reaches `agent`.
+    pub fn outside_of(&self, agent: SocketAddr) -> External {
+        let found = self.agents.iter().zip(&self.outside.0).find(|(listed, _)| **listed == agent);
+        found.map(|(_, outside)| outside.clone()).unwrap_or_default()
     }
 }
 

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::level::Since;
+use crate::routes::Route;
+
 /// What trying one port gave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
@@ -9,4 +12,6 @@ pub struct Reach {
     pub mtu: Option<u16>,
     /// Why none was.
     pub fault: Option<String>,
+    /// How the connection was made.
+    pub route: Since<4, Route>,
 }

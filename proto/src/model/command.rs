@@ -68,6 +68,8 @@ pub enum Command {
         control: SocketAddr,
         /// Its data address.
         data: SocketAddr,
+        /// How else other sites reach it.
+        outside: Since<4, super::External>,
     },
     /// Removes a member for good.
     Remove(MemberId),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::cap_address::CapAddress;
+use super::external::External;
 use super::succession::CaLine;
 use crate::id::{ClusterName, Fingerprint, Fqdn, MemberId, NodeName, Position, UnixMillis};
 use crate::level::{Level, Since};
@@ -27,6 +28,8 @@ pub struct Member {
     pub data: SocketAddr,
     /// Whether it votes and stores the log only.
     pub witness: bool,
+    /// How else other sites reach it.
+    pub outside: Since<4, External>,
 }
 
 /// How far one node's log has come at least: never backwards, as long as its disk keeps what it has taken.
@@ -71,6 +74,9 @@ impl MemberList {
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.level.0 = self.level.0.min(level);
+        if level < Level(4) {
+            self.members.iter_mut().for_each(|member| member.outside = Since::default());
+        }
         self
     }
 

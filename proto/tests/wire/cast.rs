@@ -109,7 +109,16 @@ impl Cluster {
         let own = Some(self.trust());
         let agent = Agent::start(outside, clock, Trust::new(TrustView { own, peers: Vec::new() }), identity);
         let (control, data) = (agent.control.local_address().unwrap(), agent.data.local_address().unwrap());
-        let member = Member { id, node, fqdn: name, key: key.fingerprint(), control, data, witness: false };
+        let member = Member {
+            id,
+            node,
+            fqdn: name,
+            key: key.fingerprint(),
+            control,
+            data,
+            witness: false,
+            outside: Default::default(),
+        };
         Agent { member: Some(member), leaf, ..agent }
     }
 

@@ -110,6 +110,11 @@ fn the_largest_member_list_fits_a_control_frame() {
         control: "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap(),
         data: "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap(),
         witness: true,
+        outside: landfall_proto::level::Since(landfall_proto::model::External {
+            address: Some(format!("{}:65535", "e".repeat(landfall_proto::model::HOST_MAX)).parse().unwrap()),
+            tcp_port: Some(u16::MAX),
+            is_given: true,
+        }),
     };
     let members: Vec<Member> = (0..MEMBERS_MAX).map(member).collect();
     let cap = members[0].fqdn.clone();

@@ -153,6 +153,7 @@ fn member() -> Member {
         control: "10.0.0.12:7443".parse().unwrap(),
         data: "[fd00::12]:7444".parse().unwrap(),
         witness: false,
+        outside: Default::default(),
     }
 }
 
@@ -376,7 +377,7 @@ fn commands() -> Vec<Command> {
         Command::AddTicket(ticket(TicketKind::Pair)),
         Command::RevokeTicket(5),
         joining,
-        Command::Readdress { member: id(3), control: addresses.0, data: addresses.1 },
+        Command::Readdress { member: id(3), control: addresses.0, data: addresses.1, outside: Default::default() },
         Command::Remove(id(3)),
         Command::Set { changes, expect: Some(Revision::from_number(6)), by: "root".into() },
         Command::Authorize(entry()),
@@ -722,8 +723,8 @@ fn control_answers() {
         ControlAnswer::Refused(refusal()),
         ControlAnswer::Clock(UnixMillis(20)),
         ControlAnswer::ReachedBack {
-            control: Reach { mtu: Some(1452), fault: None },
-            data: Reach { mtu: None, fault: Some("silent".into()) },
+            control: Reach { mtu: Some(1452), ..Reach::default() },
+            data: Reach { fault: Some("silent".into()), ..Reach::default() },
         },
         ControlAnswer::HandOff(HandOff::Open),
         ControlAnswer::Runs(Some(true)),
@@ -901,6 +902,7 @@ fn figures() -> Figures {
         in_flight: Some(InFlight { sequence: 6, taken_at: UnixMillis(17), bytes: 1 << 20 }),
         compared: Some(Compared { code: "asked".into(), message: "an operator asked".into(), at: UnixMillis(18) }),
         clock_skew_ms: Some(-19),
+        route: Default::default(),
         limited_to_kbit: Some(5000),
         reading: Since::default(),
     };
@@ -937,6 +939,7 @@ fn data_messages() {
         Welcome::Moved(location()),
         Welcome::NotHere,
         Welcome::Refused(refusal()),
+        Welcome::Working(Form),
     ];
     check_all("data_welcome", &welcomes);
     let change_set = ChangeSet {
@@ -968,11 +971,17 @@ fn data_messages() {
         DataAnswer::Acknowledged { point: point(), confirmed: false },
         DataAnswer::Moved(location()),
         DataAnswer::Refused(refusal()),
+        DataAnswer::Working(Form),
     ];
     check_all("data_answer", &answers);
+}
+
+#[test]
+fn copy_messages() {
+    let runs = CopyRequest::Runs { form: Form, file: "head.qcow2".into(), offset: 1 << 33 };
     let reading = CopyRequest::Read { file: "head.qcow2".into(), offset: 9, length: 10 };
     let digests = CopyRequest::Digests { file: "head.qcow2".into(), offset: 1 << 16, count: 3 };
-    check_all("copy_request", &[CopyRequest::List { freeze: true }, reading, digests, CopyRequest::Complete]);
+    check_all("copy_request", &[CopyRequest::List { freeze: true }, reading, digests, CopyRequest::Complete, runs]);
     let answers = [
         CopyAnswer::Files(CopyListing { files: vec![("head.qcow2".into(), 1 << 40)], damaged: vec![7] }),
         CopyAnswer::Handed(epoch(9)),
@@ -980,6 +989,7 @@ fn data_messages() {
         CopyAnswer::Digests(vec![[1; 32], [2; 32]]),
         CopyAnswer::Piece(vec![0, 255, 1]),
         CopyAnswer::Refused(refusal()),
+        CopyAnswer::Runs(Form, vec![(0, 4096), (1 << 40, 1 << 41)]),
     ];
     check_all("copy_answer", &answers);
 }
@@ -1049,6 +1059,7 @@ fn join_messages() {
     ];
     check_all("join_answer", &answers);
     let invitation = Invitation {
+        outside: Default::default(),
         ticket: 5,
         secret: [7; 32],
         ca: Fingerprint([8; 32]),

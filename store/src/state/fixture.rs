@@ -43,6 +43,7 @@ pub(super) fn member(id: MemberId, node: &str, key: u8) -> Member {
         control: format!("10.0.0.{key}:7443").parse().unwrap(),
         data: format!("10.0.0.{key}:7444").parse().unwrap(),
         witness: false,
+        outside: Default::default(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, MemberId, NodeName, VmId};
-use landfall_proto::model::{Answer, Member, Outcome, Replica, TicketKind};
+use landfall_proto::model::{Answer, External, Member, Outcome, Replica, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -117,6 +117,7 @@ impl State {
             control: newcomer.control,
             data: newcomer.data,
             witness,
+            outside: Default::default(),
         };
         self.members.put(id, member);
         self.members_changed = entry.position;
@@ -141,7 +142,7 @@ impl State {
                      again, then join",
             ));
         }
-        self.readdress(entry, member.id, newcomer.control, newcomer.data)?;
+        self.readdress(entry, member.id, (newcomer.control, newcomer.data), &member.outside.0)?;
         self.use_ticket(ticket, newcomer.key);
         Ok(Outcome::Joined(member.id))
     }
@@ -170,13 +171,19 @@ impl State {
         }
     }
 
-    pub(super) fn readdress(&mut self, entry: Entry, id: MemberId, control: SocketAddr, data: SocketAddr) -> Answer {
+    pub(super) fn readdress(
+        &mut self,
+        entry: Entry,
+        id: MemberId,
+        (control, data): (SocketAddr, SocketAddr),
+        outside: &External,
+    ) -> Answer {
         let member = self.require_member(id)?;
         self.check_announced(control, data)?;
-        if (member.control, member.data) != (control, data)
+        if (member.control, member.data, &member.outside.0) != (control, data, outside)
             && let Some(member) = self.members.edit(&id)
         {
-            (member.control, member.data) = (control, data);
+            (member.control, member.data, member.outside.0) = (control, data, outside.clone());
             self.members_changed = entry.position;
         }
         Ok(Outcome::Done)

@@ -207,7 +207,9 @@ impl State {
             Command::Join { ticket, key, node, fqdn, control, data } => {
                 self.join(entry, *ticket, &member::Newcomer { key: *key, node, fqdn, control: *control, data: *data })
             }
-            Command::Readdress { member, control, data } => self.readdress(entry, *member, *control, *data),
+            Command::Readdress { member, control, data, outside } => {
+                self.readdress(entry, *member, (*control, *data), &outside.0)
+            }
             Command::Remove(member) => self.remove_member(entry, *member),
             Command::Set { changes, expect, by } => self.set(entry, changes, *expect, by),
             Command::Authorize(row) => self.authorize(row),

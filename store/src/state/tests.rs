@@ -177,10 +177,10 @@ fn an_address_changes_the_list_only_when_it_differs() {
     let mut bench = Bench::founded();
     let same = member(R1, "r1", 1);
     let before = bench.state.members_changed;
-    bench.ok(Command::Readdress { member: R1, control: same.control, data: same.data });
+    bench.ok(Command::Readdress { member: R1, control: same.control, data: same.data, outside: Default::default() });
     assert_eq!(bench.state.members_changed, before);
     let moved = "10.9.9.9:7443".parse().unwrap();
-    bench.ok(Command::Readdress { member: R1, control: moved, data: same.data });
+    bench.ok(Command::Readdress { member: R1, control: moved, data: same.data, outside: Default::default() });
     let list = bench.state.member_list().unwrap();
     assert!(list.position > before && list.members[0].control == moved);
 }

@@ -116,7 +116,16 @@ fn node(outside: &Outside, authority: &Authority, trust: &Trust, number: u64) ->
     let (control, data) = (bind(Role::Control), bind(Role::Data));
     let address = |endpoint: &Endpoint| endpoint.local_address().expect("a bound socket");
     let (at, data_at) = (address(&control), address(&data));
-    let member = Member { id, node, fqdn, key: key.fingerprint(), control: at, data: data_at, witness: false };
+    let member = Member {
+        id,
+        node,
+        fqdn,
+        key: key.fingerprint(),
+        control: at,
+        data: data_at,
+        witness: false,
+        outside: Default::default(),
+    };
     (member, (control, data))
 }
 

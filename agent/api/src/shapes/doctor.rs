@@ -1,6 +1,7 @@
 //! `doctor`: what is wrong with this node, its cluster and its peers, and what to do about it.
 
 use landfall_proto::id::NodeName;
+use landfall_proto::routes::Route;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
@@ -48,6 +49,22 @@ pub struct DoctorReport {
     /// The same without those that only follow from another one, in the order in which to act.
     #[serde(default)]
     pub causes: Vec<Finding>,
+    /// The lines that work in another way than over UDP at the listed address. That is no fault.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteInUse>,
+}
+
+/// How one node reaches a port of another.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RouteInUse {
+    /// The node that dials.
+    pub from: String,
+    /// The node that is dialled.
+    pub to: String,
+    /// `control` or `data`.
+    pub port: String,
+    /// `outside`, `heard` or `tcp`.
+    pub route: Route,
 }
 
 impl DoctorReport {

@@ -76,6 +76,12 @@ pub struct PeerMember {
     pub node: NodeName,
     /// Its control address.
     pub address: SocketAddr,
+    /// The control address that other sites dial first, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outside: Option<landfall_proto::model::HostPort>,
+    /// The TCP port at which it can be reached without UDP, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp_port: Option<u16>,
     /// Whether it is a witness.
     pub witness: bool,
     /// Its full name, by which `doctor` calls it.

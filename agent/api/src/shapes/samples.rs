@@ -152,6 +152,8 @@ pub fn peer_status() -> PeerStatus {
         position: Position::new(0, 7),
         confirmed_at: at(),
         members: vec![PeerMember {
+            outside: None,
+            tcp_port: None,
             node: name("p1"),
             address: "10.0.1.11:7443".parse().unwrap(),
             witness: false,
@@ -249,6 +251,7 @@ pub fn vm_detail() -> VmDetail {
         verified_point: Some(PointMark { point: 5, taken_at: at() }),
         pending_bytes: Some(8192),
         clock_skew_ms: Some(-12),
+        route: None,
         statistics: Some(ReplicationStatistics {
             since: at(),
             until: at(),

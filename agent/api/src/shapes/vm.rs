@@ -241,6 +241,9 @@ pub struct VmDetail {
     pub pending_bytes: Option<u64>,
     /// How far the other site's clock is ahead, in milliseconds, where the sender has asked.
     pub clock_skew_ms: Option<i64>,
+    /// How the sender reaches the holder: `listed`, `outside`, `heard` or `tcp`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<landfall_proto::routes::Route>,
     /// What the sender has counted in this monitoring window.
     pub statistics: Option<ReplicationStatistics>,
     /// At the replica: when its last test failover began.

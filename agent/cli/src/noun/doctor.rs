@@ -33,28 +33,38 @@ pub(crate) async fn run(asked: Doctor, session: &mut Session<'_>) -> Result<(), 
 
 impl ToText for DoctorReport {
     fn text(&self, style: &Style) -> String {
-        if self.findings.is_empty() {
-            return format!("ok: no fault found from {}, after {} checks\n", self.node, self.checks);
-        }
-        if style.is_brief() {
-            let each = self.shown().iter().map(|finding| {
-                let what = format!("{}: {} ({})", finding.about, finding.message, finding.code);
-                style.paragraph(&format!("{:10}", word(&finding.level)), &printable(&what))
-                    + &style.paragraph("  remedy  ", &printable(&finding.remedy))
-            });
-            let more = self.findings.len() - self.shown().len();
-            let more = (more > 0).then(|| format!("{more} more follow from these: --wide shows them.\n"));
-            return each.chain(more).collect::<Vec<_>>().join("\n");
-        }
-        let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);
-        for finding in &self.findings {
-            table.row([
-                word(&finding.level),
-                finding.about.clone(),
-                format!("{}: {}", finding.code, finding.message),
-                finding.remedy.clone(),
-            ]);
-        }
-        table.text(style)
+        let mut routes: Vec<String> = self
+            .routes
+            .iter()
+            .map(|line| format!("{} reaches {} {}", line.from, line.to, line.route.phrase()))
+            .collect();
+        routes.dedup();
+        findings(self, style) + &routes.iter().map(|line| printable(line) + "\n").collect::<String>()
     }
+}
+
+fn findings(report: &DoctorReport, style: &Style) -> String {
+    if report.findings.is_empty() {
+        return format!("ok: no fault found from {}, after {} checks\n", report.node, report.checks);
+    }
+    if style.is_brief() {
+        let each = report.shown().iter().map(|finding| {
+            let what = format!("{}: {} ({})", finding.about, finding.message, finding.code);
+            style.paragraph(&format!("{:10}", word(&finding.level)), &printable(&what))
+                + &style.paragraph("  remedy  ", &printable(&finding.remedy))
+        });
+        let more = report.findings.len() - report.shown().len();
+        let more = (more > 0).then(|| format!("{more} more follow from these: --wide shows them.\n"));
+        return each.chain(more).collect::<Vec<_>>().join("\n");
+    }
+    let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);
+    for finding in &report.findings {
+        table.row([
+            word(&finding.level),
+            finding.about.clone(),
+            format!("{}: {}", finding.code, finding.message),
+            finding.remedy.clone(),
+        ]);
+    }
+    table.text(style)
 }

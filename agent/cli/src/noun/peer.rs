@@ -1,6 +1,5 @@
 //! `landfall peer`.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -9,6 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::join::Invitation;
+use landfall_proto::model::HostPort;
 
 use crate::amount::{MINUTE, Waiting, duration};
 use crate::peer_name::PeerName;
@@ -17,7 +17,7 @@ use crate::style::Style;
 use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined, word};
 use landfall_api::client::route;
-use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
+use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
 use landfall_api::shapes::vm::VmStatus;
 
 #[derive(Debug, Subcommand)]
@@ -36,14 +36,14 @@ pub(crate) enum Verb {
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
-    /// Tells this cluster where a node of a paired cluster is now. Needed only if the nodes of both clusters got new
-    /// addresses at the same time: otherwise the clusters notify each other automatically.
+    /// Tells this cluster where a node of a paired cluster is now. Needed only if neither cluster can reach the
+    /// other at the addresses that it knows: otherwise they notify each other automatically.
     Connect {
         /// The peer's name or CAP.
         cap: PeerName,
-        /// The control address that a node of the peer announces now. Example: landfall peer connect Home
-        /// 10.1.0.11:7443
-        address: SocketAddr,
+        /// The name or IP address, and the control port, at which a node of the peer answers now. Example: landfall peer
+        /// connect Home 10.1.0.11:7443
+        address: HostPort,
     },
     /// Lists the clusters that this one is paired with.
     List,
@@ -67,6 +67,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             session.console().hint(&format!(
                 "The code is valid for one cluster until {expires_at}. Run there: `landfall peer accept CODE`"
             ));
+            let code = invitation::from_text(Purpose::Pair, &answer.shape::<PeerInvited>()?.code);
+            if code.is_ok_and(|code| !code.outside.0.is_empty()) {
+                session
+                    .console()
+                    .hint("It names outside addresses, so every node of the other site needs version 0.2.0.");
+            }
             Ok(())
         }
         Verb::Accept { code, waiting } => {
@@ -83,7 +89,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 Refusal::not_found("peer", cap.as_str()).remedy("`landfall peer list` shows the paired clusters")
             })?;
             // The peer knows this node by its key, as a member of a cluster that it is paired with.
-            let invitation = Invitation::by_key(cap, peer.ca_key.0, address);
+            let invitation = Invitation::by_key_at(cap, peer.ca_key.0, address);
             let code = invitation::to_text(Purpose::Pair, &invitation)?;
             let request = PeerAccept { code, wait_seconds: None };
             let answer = session.ask(Method::POST, "/v1/peers", Some(&request), None, "connecting").await?;
@@ -142,8 +148,9 @@ impl ToText for Vec<PeerStatus> {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["CAP", "CLUSTER", "HEALTH", "CONFIRMED", "MEMBERS", "REASONS"]);
         for peer in self {
+            let address = |member: &PeerMember| member.outside.clone().unwrap_or_else(|| member.address.into());
             let members: Vec<_> =
-                peer.members.iter().map(|member| format!("{}={}", member.node, member.address)).collect();
+                peer.members.iter().map(|member| format!("{}={}", member.node, address(member))).collect();
             table.row([
                 peer.cap.to_string(),
                 peer.cluster.to_string(),

@@ -217,6 +217,7 @@ impl ToText for VmDetail {
             .each("durable point", self.durable_point.map(mark))
             .each("verified point", self.verified_point.map(mark))
             .each("pending", self.pending_bytes.map(bytes))
+            .each("holder reached", self.route.map(|route| route.phrase()))
             .each("clock skew", self.clock_skew_ms.map(|skew| format!("{skew} ms")))
             .each("statistics", self.statistics.iter().flat_map(statistics))
             .fact("missed cycles", or_dash(self.missed_cycles))

@@ -15,6 +15,7 @@ use landfall_proto::model::{CaLine, Found, MemberList};
 use landfall_proto::seam::Random;
 use landfall_proto::{Class, Refusal, codec};
 use landfall_store::files::{Files, SECRET};
+use landfall_store::kv::Kv;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -241,6 +242,23 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, "data_folder", format!("{name} in the data folder is damaged: {error}"))
         .field("data_dir")
         .remedy(format!("nothing was changed; {remedy}"))
+}
+
+/// Whether a store has nothing of its cluster.
+pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
+    // Keys that begin with `!` are the store's own.
+    let found = kv.scan(b"\"", b"\xff", 1);
+    let found =
+        found.map_err(|error| Refusal::new(Class::Failed, "store_damaged", error.to_string()).field("data_dir"))?;
+    Ok(found.is_empty())
+}
+
+/// A member whose store has nothing: a version without a journal has opened a damaged one as if it were new.
+pub fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
+    let Enrolment { node, found, .. } = enrolment;
+    let message = format!("{node} is a member of {}, but its store {} is empty", found.cluster, folder.display());
+    let refusal = Refusal::new(Class::Failed, "store_damaged", message).field("data_dir");
+    or_start_over(refusal.remedy("restore it from a backup as a whole"), folder, node)
 }
 
 #[cfg(test)]

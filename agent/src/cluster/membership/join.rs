@@ -8,12 +8,13 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::certificate;
 use landfall_proto::close::Close;
-use landfall_proto::endpoint::{DialError, Endpoint, Link};
-use landfall_proto::id::{Fqdn, NodeName, UnixMillis};
+use landfall_proto::endpoint::{DialError, Endpoint, Link, Role};
+use landfall_proto::id::{Fingerprint, Fqdn, NodeName, UnixMillis};
 use landfall_proto::invitation;
-use landfall_proto::level::Level;
+use landfall_proto::level::{Level, Since};
 use landfall_proto::message::join::{Ask, BY_KEY, INVITATION_AGENTS, Invitation, JoinAnswer, JoinRequest, Welcome};
-use landfall_proto::model::{CapAddress, Command, Outcome, Peer, Ticket, TicketKind};
+use landfall_proto::model::{CapAddress, Command, External, HostPort, Outcome, Peer, Ticket, TicketKind};
+use landfall_proto::routes::Ways;
 use landfall_proto::trust::Distrust;
 use landfall_proto::{Class, Code, Refusal, frame};
 use landfall_store::consensus::OLDER_VERSION;
@@ -127,7 +128,7 @@ pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
 
 /// Makes a ticket and the invitation that carries its secret.
 pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
-    let random = &node.outside.random;
+    let (random, is_pairing) = (&node.outside.random, kind == TicketKind::Pair);
     let mut secret = [0; 32];
     random.fill(&mut secret);
     let mut id = [0; 8];
@@ -138,23 +139,32 @@ pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Inv
     node.proposer.commit(Command::AddTicket(ticket.clone())).await?;
     let state = node.state();
     let found = state.found.as_ref().ok_or_else(no_quorum)?;
+    let agents = invited_agents(node, is_pairing);
+    let outside_of = |agent: &SocketAddr| {
+        state.members.values().find(|member| member.control == *agent).map(|member| member.outside.0.clone())
+    };
+    let outside: Vec<External> = agents.iter().map(|agent| outside_of(agent).unwrap_or_default()).collect();
+    let is_needed = is_pairing && !outside.iter().all(External::is_empty);
     let invitation = Invitation {
         ticket: ticket.id,
         secret,
         ca: ca_fingerprint(state.ca.line.newest()),
         cap: found.cap.clone(),
-        agents: invited_agents(node),
+        agents,
         expires_at,
+        outside: Since(if is_needed { outside } else { Vec::new() }),
     };
     Ok((invitation, ticket))
 }
 
 /// The agents that an invitation names: this one first, then the CAP's own addresses, which stay true when every node
-/// has gone, then data nodes before witnesses.
-fn invited_agents(node: &Node) -> Vec<SocketAddr> {
+/// has gone, then data nodes before witnesses. For another site, those that it can reach from outside come first.
+fn invited_agents(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     let state = node.state();
     let mut members: Vec<_> = state.members.values().collect();
-    members.sort_by_key(|member| (member.id != node.me, member.witness, member.id));
+    members.sort_by_key(|member| {
+        (is_pairing && member.outside.0.is_empty(), member.id != node.me, member.witness, member.id)
+    });
     let mut agents: Vec<SocketAddr> = members.iter().map(|member| member.control).collect();
     let cap = state.found.iter().filter_map(|found| found.cap_address.as_ref()).flat_map(CapAddress::sockets);
     agents.splice(1.min(agents.len())..1.min(agents.len()), cap);
@@ -164,6 +174,15 @@ fn invited_agents(node: &Node) -> Vec<SocketAddr> {
 
 /// Asks the agents of an invitation, one after the other, until one admits or all have refused.
 pub async fn ask(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Result<JoinAnswer, Refusal> {
+    ask_which(endpoint, invitation, ask).await.map(|(answer, _)| answer)
+}
+
+/// As [`ask`], with the key of the agent that has answered.
+pub async fn ask_which(
+    endpoint: &Endpoint,
+    invitation: &Invitation,
+    ask: &Ask,
+) -> Result<(JoinAnswer, Fingerprint), Refusal> {
     let mut agents: Vec<SocketAddr> = invitation.agents.clone();
     let mut asked: Vec<SocketAddr> = Vec::new();
     let mut last =
@@ -175,9 +194,9 @@ pub async fn ask(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Res
         }
         asked.push(agent);
         match ask_one(endpoint, agent, invitation, ask).await {
-            Ok(JoinAnswer::Elsewhere(others)) => agents.extend(others),
-            Ok(JoinAnswer::Refused(refusal)) if !refusal.is_retryable() => return Err(refusal),
-            Ok(JoinAnswer::Refused(refusal)) => last = refusal,
+            Ok((JoinAnswer::Elsewhere(others), _)) => agents.extend(others),
+            Ok((JoinAnswer::Refused(refusal), _)) if !refusal.is_retryable() => return Err(refusal),
+            Ok((JoinAnswer::Refused(refusal), _)) => last = refusal,
             Ok(answer) => return Ok(answer),
             // Another cluster at one of the addresses says more than silence at the others.
             Err(_) if Code::of(&last) == Some(Code::OtherCluster) => {}
@@ -193,16 +212,15 @@ async fn ask_one(
     agent: SocketAddr,
     invitation: &Invitation,
     ask: &Ask,
-) -> Result<JoinAnswer, Refusal> {
-    let dialled = endpoint.dial_join(agent, &invitation.cap, invitation.ca).await;
-    let link = dialled.map_err(|error| not_reached(agent, &error, invitation, ask))?;
+) -> Result<(JoinAnswer, Fingerprint), Refusal> {
+    let link = dial(endpoint, agent, invitation, ask).await?;
     let proof = invitation::proof(link.connection(), invitation.ticket, &invitation.secret)?;
     let ask = match ask.clone() {
         Ask::Pair { peer } => Ask::Pair { peer: Box::new(peer.known_at(link.level())) },
         member @ Ask::Member { .. } => member,
     };
     let request = JoinRequest { ticket: invitation.ticket, proof, ask };
-    let lost = |error: &dyn Display| silent(agent, error);
+    let lost = |error: &dyn Display| silent(&agent.into(), error);
     let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| lost(&error))?;
     let most = Alpn::Join.frame_max();
     let answer = frame::exchange(&mut send, &mut receive, &request, most, JOIN_DEADLINE).await;
@@ -210,14 +228,43 @@ async fn ask_one(
     match answer.map_err(|error| lost(&error))? {
         JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == UNKNOWN_TOKEN => {
             let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
-            Ok(JoinAnswer::Refused(Refusal::new(Class::Refused, "older_version", message).remedy("upgrade it first")))
+            Err(Refusal::new(Class::Refused, "older_version", message).remedy("upgrade it first"))
         }
-        answer => Ok(answer),
+        answer => Ok((answer, link.caller().key())),
     }
 }
 
+/// Connects to one agent of an invitation, over the first way that works.
+async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, ask: &Ask) -> Result<Link, Refusal> {
+    let outside = invitation.outside_of(agent);
+    let own = if let Ask::Pair { peer } = ask { peer.list.members.as_slice() } else { &[] };
+    let namesake = own.iter().find(|member| member.control == agent);
+    if let Some(member) = namesake.filter(|_| outside.address.is_none()) {
+        return Err(same_subnet(agent, &member.node, invitation));
+    }
+    let listed = Some(agent).filter(|agent| namesake.is_none() && !agent.ip().is_unspecified());
+    let join = |address| endpoint.dial_join(address, &invitation.cap, invitation.ca);
+    let dialled = Ways::new(Role::Control, listed, &outside, &[]).race(endpoint, agent, join).await;
+    let shown = outside.address.unwrap_or_else(|| agent.into());
+    dialled.map(|(link, _)| link).map_err(|error| not_reached(&shown, &error, invitation, ask))
+}
+
+/// The other site announces an address that a node of this one has.
+fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> Refusal {
+    let cap = &invitation.cap;
+    let message = format!("{agent} is {node} of this cluster, so it cannot lead to {cap}: both sites use that subnet");
+    let (field, then) = match invitation.ticket {
+        BY_KEY => ("address", "give that address here"),
+        _ => ("code", "make a new code there with `landfall peer invite`"),
+    };
+    Refusal::new(Class::Refused, Code::OtherCluster.word(), message).field(field).remedy(format!(
+        "forward two UDP ports at the router of {cap}, name the first as outside = \"HOST:PORT\" in its node's file, \
+         restart that agent, and {then}"
+    ))
+}
+
 /// Why there is no connection to `agent`. If it belongs to another cluster, only a new invitation helps.
-fn not_reached(agent: SocketAddr, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
+fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
     let DialError::Untrusted { distrust, .. } = error else {
         return match invitation.ticket {
             BY_KEY => Refusal::new(Class::Unreachable, "nobody_answers", error.to_string()).field("address").remedy(
@@ -246,10 +293,11 @@ fn not_reached(agent: SocketAddr, error: &DialError, invitation: &Invitation, as
         .remedy(format!("make a new {field} on a node of the right cluster: `{command}`"))
 }
 
-fn silent(agent: SocketAddr, error: &dyn Display) -> Refusal {
+fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
     Refusal::new(Class::Unreachable, "nobody_answers", format!("{agent}: {error}")).remedy(
         "check that this node reaches the addresses that the other cluster's agents advertise (UDP), and that the \
-         clocks agree",
+         clocks agree. A site behind a router needs `outside` in its nodes' files, and one that only TCP reaches \
+         `tcp_listen`",
     )
 }
 

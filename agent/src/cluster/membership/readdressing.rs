@@ -6,15 +6,21 @@
 //! [`Calls::redirect`]: landfall_proto::calls::Calls::redirect
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::endpoint::Target;
-use landfall_proto::model::{Command, Member, MemberList};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::model::{Command, External, Member, MemberList};
 use landfall_proto::redirects::NodeAddresses;
+use landfall_store::State;
+use tokio::time::timeout;
 
 use crate::node::Node;
+use crate::node::levels::known_everywhere;
+use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use landfall_api::events::Happening;
 
@@ -27,6 +33,9 @@ const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(7);
 /// How long a node that was started waits for a leader before it announces addresses that the list has already. The
 /// list may be older than what the others have: the node may have moved twice.
 const LEADER_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The level whose member lists have `outside` and `tcp_listen`.
+pub const OUTSIDE_SINCE: Level = Level(4);
 
 /// The addresses that this node's file announces.
 pub fn own_addresses(node: &Node) -> NodeAddresses {
@@ -69,18 +78,20 @@ pub async fn run(node: Node) {
         let view = node.trust.view();
         let Some(list) = view.own.as_ref().map(|own| &own.list) else { continue };
         // One that has just joined, or was removed, is not listed.
-        let Some(present) = list.by_id(node.me).map(listed) else { continue };
+        let Some(member) = list.by_id(node.me) else { continue };
+        let (present, outside) = (listed(member), announced_outside(&node));
         if present == own {
             if let Some(before) = before.take() {
                 record_move(&node, before, own);
             }
-            if node.consensus.has_caught_up() || node.since.elapsed() < LEADER_PATIENCE {
+            let is_news = node.consensus.has_caught_up() && member.outside.0 != outside;
+            if !is_news && (node.consensus.has_caught_up() || node.since.elapsed() < LEADER_PATIENCE) {
                 continue;
             }
         } else {
             before = Some(present);
         }
-        let answer = announce(&node, list, own).await;
+        let answer = announce(&node, list, own, outside).await;
         if answer.is_some() && answer != refused {
             refused = answer;
             if let Some(refusal) = &refused {
@@ -89,6 +100,21 @@ pub async fn run(node: Node) {
             }
         }
     }
+}
+
+/// The keys `outside` and `tcp_listen` of this node's file, once its cluster can commit them.
+fn announced_outside(node: &Node) -> External {
+    if node.state().level >= OUTSIDE_SINCE { node.external.clone() } else { External::default() }
+}
+
+/// Waits until the member list has this node's `outside` and `tcp_listen`: a new cluster needs a moment for that.
+pub async fn until_announced(node: &Node) -> Result<(), Refusal> {
+    let is_listed = |state: &Arc<State>| state.members.get(&node.me).is_none_or(|own| own.outside.0 == node.external);
+    let mut states = node.consensus.watch_state();
+    if node.external.is_empty() || timeout(ANNOUNCE_DEADLINE, states.wait_for(is_listed)).await.is_ok() {
+        return Ok(());
+    }
+    known_everywhere(node, "`outside` or `tcp_listen` in this node's file", OUTSIDE_SINCE).and(Err(no_quorum()))
 }
 
 fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
@@ -100,9 +126,9 @@ fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {
 }
 
 /// Has the owner commit the addresses. Returns its refusal, if any.
-async fn announce(node: &Node, list: &MemberList, own: NodeAddresses) -> Option<Refusal> {
+async fn announce(node: &Node, list: &MemberList, own: NodeAddresses, outside: External) -> Option<Refusal> {
     let NodeAddresses { control, data } = own;
-    let command = Command::Readdress { member: node.me, control, data };
+    let command = Command::Readdress { member: node.me, control, data, outside: Since(outside) };
     if let Some(term) = node.owner.acting() {
         return match node.proposer.commit_here(None, term, command).await {
             Ok((answer, _)) => answer.err(),
@@ -130,7 +156,7 @@ async fn announce(node: &Node, list: &MemberList, own: NodeAddresses) -> Option<
 
 /// Records the new addresses of `from`, if `command` announces them.
 pub fn take_in(node: &Node, from: &Member, command: &Command) {
-    if let Command::Readdress { member, control, data } = command
+    if let Command::Readdress { member, control, data, .. } = command
         && *member == from.id
     {
         redirect(node, from, NodeAddresses { control: *control, data: *data });

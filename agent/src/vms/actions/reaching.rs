@@ -45,8 +45,8 @@ pub(crate) async fn check_data_ports(control: &Parts, vm: &VmSelector, to: &Fqdn
 /// Whether anybody answers at that port of any of `hosts`, whatever it says.
 async fn answers(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> bool {
     let tries = hosts.iter().map(|member| Way::to(cap, member, port)).map(|way| async move {
-        match node.calls.endpoint(way.alpn).dial(&way.target, way.alpn).await {
-            Ok(link) => {
+        match node.calls.dial(&way.target, way.alpn).await {
+            Ok((link, _)) => {
                 link.close(Close::Done, "only looked whether it can be reached");
                 true
             }
@@ -102,6 +102,7 @@ mod tests {
             control: "10.0.0.11:7443".parse().unwrap(),
             data: "10.0.0.11:7444".parse().unwrap(),
             witness: false,
+            outside: Default::default(),
         };
         let refusal = closed("p1", &"r.contoso.com".parse().unwrap(), &[host]);
         let remedy = refusal.remedy.unwrap();

@@ -246,6 +246,7 @@ async fn described(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal
             verified_point: sender.as_ref().and_then(|sender| verified(sender.acknowledged.as_slice())),
             pending_bytes: sender.as_ref().map(|sender| sender.in_flight.map_or(0, |flight| flight.bytes)),
             clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
+            route: sender.as_ref().and_then(|sender| sender.route.0),
             // A sender that has just begun is in no window yet.
             statistics: sender
                 .as_ref()
@@ -341,6 +342,7 @@ fn detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
         verified_point: None,
         pending_bytes: None,
         clock_skew_ms: None,
+        route: None,
         statistics: None,
         tested_at: None,
         paused_since: None,

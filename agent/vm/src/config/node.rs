@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{Fqdn, InterfaceName, NodeName, StorageName};
+use landfall_proto::model::HostPort;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
@@ -69,6 +70,16 @@ pub struct NodeFile {
     pub config: NodeConfig,
     /// Where the metrics are served over TCP, if at all.
     pub metrics: Option<SocketAddr>,
+    /// What other sites dial for control, if that is not `advertise`; data is at the next port.
+    pub outside: Option<HostPort>,
+    /// Where other sites that cannot use UDP connect over TCP, if at all.
+    pub tcp_listen: Option<SocketAddr>,
+}
+
+impl From<NodeConfig> for NodeFile {
+    fn from(config: NodeConfig) -> Self {
+        Self { config, metrics: None, outside: None, tcp_listen: None }
+    }
 }
 
 impl NodeConfig {
@@ -106,7 +117,11 @@ impl NodeFile {
     pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
         Reader::read(file, text, |top| {
             let (config, metrics) = (resolve(top), address(top, "metrics"));
-            Some(Self { config: config?, metrics })
+            let (outside, tcp_listen) = (top.parsed::<HostPort>("outside"), address(top, "tcp_listen"));
+            if let Some(outside) = outside.as_ref().filter(|outside| outside.port() == u16::MAX) {
+                top.fault("outside", &format!("there is no next port for data after '{outside}'"), "use a lower port");
+            }
+            Some(Self { config: config?, metrics, outside, tcp_listen })
         })
     }
 }

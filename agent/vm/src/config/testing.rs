@@ -32,6 +32,8 @@ pub struct Testing {
     pub gossip: Pace,
     /// A point that is read back never gets beyond its first mebibyte, like one of terabytes.
     pub hold_read_back: bool,
+    /// This node dials no other site where it has heard it.
+    pub never_call_back: bool,
 }
 
 impl Testing {
@@ -44,6 +46,7 @@ impl Testing {
             point_interval: section.integer("point_interval_ms", POINT_INTERVAL_MS).map(Duration::from_millis),
             drop_moved_notices: section.boolean("drop_moved_notices").unwrap_or(false),
             hold_read_back: section.boolean("hold_read_back").unwrap_or(false),
+            never_call_back: section.boolean("never_call_back").unwrap_or(false),
             lease: section.integer("lease_ms", LEASE_MS).map(Duration::from_millis),
             gossip: Pace {
                 round: section.integer("gossip_ms", GOSSIP_MS).map_or(usual.round, Duration::from_millis),
@@ -77,6 +80,9 @@ impl Testing {
         }
         if self.hold_read_back {
             parts.push("points are not read back to their end".to_owned());
+        }
+        if self.never_call_back {
+            parts.push("other sites are dialled only where they are listed".to_owned());
         }
         if let Some(lease) = self.lease {
             parts.push(format!("a cluster founded here has a lease of {} ms", lease.as_millis()));

@@ -1,0 +1,117 @@
+//! `doctor`'s trials of the lines between this node and every other one, in both directions.
+
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use landfall_api::shapes::doctor::RouteInUse;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::endpoint::{Link, Target};
+use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::message::control::Reach;
+use landfall_proto::model::{Member, MemberList};
+use landfall_proto::routes::Route;
+use landfall_store::State;
+use tokio::time::{Instant, timeout_at};
+
+use crate::decide::doctor::LineFact;
+use crate::node::reach::{self, Line, Way};
+use crate::node::{Node, question};
+
+/// Nodes that are tried at one time: each costs three connections.
+const AT_ONCE: usize = 16;
+
+/// How long another node may take to say what its clock reads.
+const CLOCK_DEADLINE: Duration = Duration::from_secs(3);
+
+/// What trying one other node gave.
+#[derive(Default)]
+pub(super) struct Tried {
+    pub lines: Vec<LineFact>,
+    /// Those lines that work in another way than at the listed address.
+    pub routes: Vec<RouteInUse>,
+    pub clock: Option<(String, i64)>,
+    pub certificate: Option<(String, UnixMillis)>,
+    pub round_trip: Option<(String, Duration)>,
+}
+
+impl Tried {
+    fn line(&mut self, [from, to]: [&str; 2], port: &'static str, address: String, outcome: Result<Line, String>) {
+        let (from, to) = (from.to_owned(), to.to_owned());
+        if let Some(route) = outcome.as_ref().ok().map(|line| line.route).filter(|route| *route != Route::Listed) {
+            self.routes.push(RouteInUse { from: from.clone(), to: to.clone(), port: port.to_owned(), route });
+        }
+        self.lines.push(LineFact { from, to, port, address, outcome: outcome.map(|line| line.mtu) });
+    }
+}
+
+/// Tries every other member and every peer's agents, several at a time; `None` for one that took too long.
+pub(super) async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(String, Fqdn, Option<Tried>)> {
+    let own = state.member_list();
+    let peers = state.peers.values().map(|peer| (&peer.list, true));
+    let lists: Vec<(&MemberList, bool)> = own.iter().map(|list| (list, false)).chain(peers).collect();
+    let others = lists.into_iter().flat_map(|(list, peer)| {
+        list.members.iter().filter(move |member| peer || member.id != node.me).map(move |member| (list, member, peer))
+    });
+    let tries = others.map(|(list, member, peer)| async move {
+        // Nodes of two clusters may have the same name.
+        let label = if peer { member.fqdn.to_string() } else { member.node.to_string() };
+        let tried = timeout_at(end, try_one(node, list, member, &label)).await.ok();
+        (label, list.cap.clone(), tried)
+    });
+    stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE).collect().await
+}
+
+async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -> Tried {
+    let [control, data] = [Alpn::Control, Alpn::Data].map(|port| Way::to(&list.cap, member, port));
+    let (talked, carried, back) =
+        tokio::join!(talk(node, &control.target), reach::dial(node, &data), reach::ask_back(node, &control.target));
+    let (me, mut tried, state) = (node.name.as_str(), Tried::default(), node.state());
+    let is_peer = state.cap() != Some(&list.cap);
+    if let Ok((link, _, ahead)) = &talked {
+        let until = link.certificate().and_then(|leaf| node.trust.view().expires_at(&leaf));
+        tried.certificate = until.map(|until| (label.to_owned(), until));
+        tried.clock = Some((label.to_owned(), *ahead));
+        tried.round_trip = Some((format!("{me} -> {label}"), link.connection().rtt()));
+    }
+    let (is_reached, [control, data]) = (talked.is_ok(), addresses(member, is_peer));
+    tried.line([me, label], "control", control, talked.map(|(_, line, _)| line));
+    tried.line([me, label], "data", data, carried);
+    let [control, data] = state.members.get(&node.me).map(|own| addresses(own, is_peer)).unwrap_or_default();
+    let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(Line { mtu, route: route.0 }), Err);
+    match back {
+        Ok(reached) => {
+            tried.line([label, me], "control", control, outcome(reached.0));
+            tried.line([label, me], "data", data, outcome(reached.1));
+        }
+        Err(why) if is_reached => tried.line([label, me], "control", control, Err(why)),
+        // It was not reached at all, which is already reported.
+        Err(_) => {}
+    }
+    tried
+}
+
+/// The kept connection to `target`, and by how many milliseconds its clock is ahead.
+async fn talk(node: &Node, target: &Target) -> Result<(Link, Line, i64), String> {
+    let link = node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
+    let (clock, asked) = (&node.outside.clock, node.outside.clock.now());
+    let answer = question::clock().ask(&node.calls, target, reach::allowing(node, target, CLOCK_DEADLINE)).await;
+    let theirs = answer.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)?;
+    // The clock was read about half-way between question and answer.
+    let half = u64::try_from(clock.now().since(asked).as_millis() / 2).unwrap_or(u64::MAX);
+    let ahead = i128::from(theirs.0) - i128::from(clock.wall().0.saturating_sub(half));
+    // The question may have replaced a connection that was dead.
+    let link = node.calls.open_link(target, Alpn::Control).unwrap_or(link);
+    let line = Line {
+        mtu: reach::settled_mtu(&link).await,
+        route: node.calls.route(target, Alpn::Control).unwrap_or_default(),
+    };
+    Ok((link, line, i64::try_from(ahead).unwrap_or(i64::MAX)))
+}
+
+/// The control and the data address that are dialled first for `member`.
+fn addresses(member: &Member, across_sites: bool) -> [String; 2] {
+    match member.outside.0.address.as_ref().filter(|_| across_sites) {
+        Some(outside) => [outside.to_string(), outside.at(outside.port().saturating_add(1)).to_string()],
+        None => [member.control, member.data].map(|address| address.to_string()),
+    }
+}

@@ -1,0 +1,106 @@
+//! `peer invite`, `peer accept` and `peer connect`.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerStatus};
+use landfall_api::shapes::token::ttl;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::endpoint::Endpoint;
+use landfall_proto::id::Fingerprint;
+use landfall_proto::invitation::{self, Purpose};
+use landfall_proto::message::join::{Ask, BY_KEY, Invitation, JoinAnswer};
+use landfall_proto::model::{Command, External, HostPort, MemberList, TicketKind};
+use landfall_proto::{Class, Refusal};
+use tokio::time::timeout;
+
+use super::policy::peer_status;
+use crate::cluster::membership::join;
+use crate::cluster::membership::readdressing::{OUTSIDE_SINCE, until_announced};
+use crate::node::answers::mismatched;
+use crate::node::levels::known_everywhere;
+use crate::node::no_quorum::no_quorum;
+use crate::node::reach::{self, Way};
+use crate::node::{Node, peers};
+
+/// How long a new cluster may take to raise its level, and a node to follow a commit.
+const MOMENT: Duration = Duration::from_secs(5);
+
+/// Makes a pairing code.
+pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
+    let life = Duration::from_secs(ttl(request.ttl_seconds)?);
+    until_announced(node).await?;
+    let (invitation, ticket) = join::invite(node, TicketKind::Pair, life).await?;
+    Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
+}
+
+/// Pairs with the cluster that made a code, or connects to a peer again by a code without a ticket.
+pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
+    let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
+    if node.state().cap() == Some(&invitation.cap) {
+        return Err(Refusal::new(Class::Refused, "own_code", "this cluster itself made the code")
+            .field("code")
+            .remedy("run `landfall peer accept CODE` in the other cluster"));
+    }
+    if !invitation.outside.0.is_empty() {
+        drop(timeout(MOMENT, node.consensus.watch_state().wait_for(|state| state.level >= OUTSIDE_SINCE)).await);
+        known_everywhere(node, &format!("the outside address of {}", invitation.cap), OUTSIDE_SINCE)?;
+    }
+    until_announced(node).await?;
+    let own = Box::new(join::own_record(node)?);
+    let (JoinAnswer::Paired(mut peer), key) = join::ask_which(endpoint, &invitation, &Ask::Pair { peer: own }).await?
+    else {
+        return Err(mismatched("the peer"));
+    };
+    let (cap, given) = (peer.list.cap.clone(), given_address(&invitation));
+    if let Some(before) = node.state().peers.get(&cap) {
+        peer.list = peers::with_given(peer.list, &before.list);
+    }
+    given.iter().for_each(|given| record_given(&mut peer.list, &key, given));
+    let peer = peer.known_at(node.state().level);
+    node.proposer.commit(Command::Pair { peer: Box::new(peer.clone()), ticket: None }).await?;
+    node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
+    if let Some(given) = given {
+        check_connected(node, &peer.list, &key, &given).await?;
+    }
+    let state = node.state();
+    Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum)?))
+}
+
+/// The address that an operator gave to `peer connect`.
+fn given_address(invitation: &Invitation) -> Option<HostPort> {
+    let agent = *invitation.agents.first().filter(|_| invitation.ticket == BY_KEY)?;
+    Some(invitation.outside_of(agent).address.unwrap_or_else(|| agent.into()))
+}
+
+/// Makes `given` a way to the node with `key`, unless that announces it or an outside address of its own.
+fn record_given(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
+    let is_listed = given.address().is_some_and(|given| list.dialled().any(|listed| listed == given));
+    for member in list.members.iter_mut().filter(|member| member.key == *key && !is_listed) {
+        let outside = &mut member.outside.0;
+        if outside.address.is_none() || outside.is_given {
+            *outside = External { address: Some(given.clone()), is_given: true, ..outside.clone() };
+        }
+    }
+}
+
+/// Refuses if the node with `key`, which has just answered at `given`, cannot be reached by its cluster's `list`.
+async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, given: &HostPort) -> Result<(), Refusal> {
+    let Some(member) = list.by_key(key) else { return Ok(()) };
+    let mut changes = node.trust.changes();
+    drop(timeout(MOMENT, changes.wait_for(|_| node.trust.view().peers.iter().any(|peer| peer.list == *list))).await);
+    let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| Way::to(&list.cap, member, alpn));
+    let (port, why) = match tokio::join!(reach::dial(node, &control), reach::dial(node, &data)) {
+        (Err(why), _) => ("control", why),
+        (_, Err(why)) => ("data", why),
+        _ => return Ok(()),
+    };
+    let name = &member.node;
+    let message = format!(
+        "{name} answers at {given}, but its {port} port cannot be reached at the address that it announces: {why}"
+    );
+    Err(Refusal::new(Class::Unreachable, "unreachable", message).field("address").remedy(format!(
+        "forward UDP port {} to {name} as well, set outside = \"{given}\" in its file, restart its agent, and run this again",
+        given.port().saturating_add(1)
+    )))
+}

@@ -1,0 +1,267 @@
+//! The ways to a node, and the race between them: the first connection with the right key wins.
+//!
+//! An agent dials from the socket on which it listens. So while a node behind NAT has a connection to this one, its
+//! router passes a new connection to the address from which that one comes. Keys prove identity, so neither such an
+//! address nor DNS needs any trust.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::endpoint::{DialError, Direction, Endpoint, Link, Role, Target};
+use crate::limits::HANDSHAKE_TIME;
+use crate::model::{External, HostPort, Member};
+use crate::refusal::{Class, Refusal};
+use crate::trust::{Caller, Distrust};
+
+/// How long one way is tried alone (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
+/// How long UDP is tried alone.
+const TCP_AFTER: Duration = Duration::from_secs(1);
+/// The most addresses that are tried of one name, and of those at which a node was heard.
+const ADDRESSES_MAX: usize = 3;
+
+/// How a node was reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// Over UDP, at an address that it announces to its cluster.
+    #[default]
+    Listed,
+    /// Over UDP, at its outside address.
+    Outside,
+    /// Over UDP, at the address from which it has a connection to the dialling node.
+    Heard,
+    /// Within a TCP stream.
+    Tcp,
+}
+
+impl Route {
+    /// For people.
+    pub const fn phrase(self) -> &'static str {
+        match self {
+            Self::Listed => "over UDP",
+            Self::Outside => "over UDP, at its outside address",
+            Self::Heard => "over UDP, through its own connection",
+            Self::Tcp => "over TCP",
+        }
+    }
+}
+
+/// The ways to one endpoint, in the order in which they are tried.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ways(Vec<(Route, Place)>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Place {
+    Address(SocketAddr),
+    Host(HostPort),
+}
+
+impl From<HostPort> for Place {
+    fn from(host: HostPort) -> Self {
+        host.address().map_or(Self::Host(host), Self::Address)
+    }
+}
+
+impl Ways {
+    /// To the endpoint `role` of another site's node, which announces `listed` and `outside` and was `heard` at some
+    /// addresses. `listed` is `None` if it would lead elsewhere; TCP then needs an outside address.
+    pub fn new(role: Role, listed: Option<SocketAddr>, outside: &External, heard: &[SocketAddr]) -> Self {
+        let mut ways = Self::default();
+        if let Some(address) = &outside.address {
+            ways.add(Route::Outside, address.at(address.port().saturating_add((role == Role::Data).into())).into());
+        }
+        listed.into_iter().for_each(|listed| ways.add(Route::Listed, Place::Address(listed)));
+        heard.iter().take(ADDRESSES_MAX).for_each(|heard| ways.add(Route::Heard, Place::Address(*heard)));
+        if let Some((host, port)) = outside.address.clone().or(listed.map(HostPort::from)).zip(outside.tcp_port) {
+            ways.0.push((Route::Tcp, host.at(port).into()));
+        }
+        ways
+    }
+
+    /// To a node at the first of `addresses` that answers.
+    pub fn listed(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
+        Self(addresses.into_iter().map(|address| (Route::Listed, Place::Address(address))).collect())
+    }
+
+    /// To `target`, by what `endpoint` knows of its cluster; `None` unless it is a listed node of another site.
+    pub(crate) fn to_peer(endpoint: &Endpoint, role: Role, target: &Target, calls_back: bool) -> Option<Self> {
+        let address_of = |member: &Member| if role == Role::Data { member.data } else { member.control };
+        let view = endpoint.trust().view();
+        let list = &view.peers.iter().find(|peer| peer.cap == target.cap)?.list;
+        let is_meant =
+            |member: &&Member| target.key.map_or(address_of(member) == target.address, |key| key == member.key);
+        let member = list.members.iter().find(is_meant)?;
+        let is_its = |link: &&Link| {
+            let is_from = matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
+            calls_back && is_from && link.direction() == Direction::Inbound
+        };
+        let mut heard: Vec<SocketAddr> = endpoint.links().iter().rev().filter(is_its).map(Link::remote).collect();
+        heard.dedup();
+        // Both sites may use one subnet.
+        let is_own = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
+        Some(Self::new(role, (!is_own).then_some(target.address), &member.outside.0, &heard))
+    }
+
+    fn add(&mut self, route: Route, place: Place) {
+        // A socket for both families reports IPv4 addresses in the form of IPv6.
+        let plain = |place: &Place| match place {
+            Place::Address(address) => Place::Address((address.ip().to_canonical(), address.port()).into()),
+            host @ Place::Host(_) => host.clone(),
+        };
+        if self.0.iter().all(|(_, known)| plain(known) != plain(&place)) {
+            self.0.push((route, place));
+        }
+    }
+
+    /// The same without opening a TCP stream.
+    #[must_use]
+    pub(crate) fn without_tcp(mut self) -> Self {
+        self.0.retain(|(route, _)| *route != Route::Tcp);
+        self
+    }
+
+    /// Connects by `dial` over the first way that works. Failures name `listed` if there is no way at all.
+    pub async fn race<F: Future<Output = Result<Link, DialError>>>(
+        self,
+        endpoint: &Endpoint,
+        listed: SocketAddr,
+        dial: impl Fn(SocketAddr) -> F,
+    ) -> Result<(Link, Route), DialError> {
+        let (dial, is_alone) = (&dial, self.0.len() == 1);
+        let attempts = self.0.into_iter().enumerate().map(|(number, (route, place))| {
+            let one = async move |address| match route {
+                Route::Tcp => dial(endpoint.stream_to(address).await?).await.map_err(|error| match error {
+                    DialError::Silent(_) => DialError::Silent(address),
+                    other => other,
+                }),
+                _ => dial(address).await,
+            };
+            let attempt = async move {
+                let addresses = addresses(endpoint, place).await?.into_iter().zip(0..);
+                let link = first(addresses.map(|(address, number)| (STAGGER * number, one(address)))).await;
+                let link = link.map_err(|errors| telling(errors).unwrap_or(DialError::Silent(listed)))?;
+                let route = if link.is_over_tcp() { Route::Tcp } else { route };
+                Ok((link, route))
+            };
+            (if route == Route::Tcp { TCP_AFTER } else { STAGGER * number as u32 }, attempt)
+        });
+        first(attempts).await.map_err(|errors| {
+            let errors = errors.into_iter().map(|error| match error {
+                // Another machine has that address in this network.
+                DialError::Untrusted { address, distrust } if !is_alone && is_foreign(&distrust) => {
+                    DialError::Silent(address)
+                }
+                other => other,
+            });
+            telling(errors.collect()).unwrap_or(DialError::Silent(listed))
+        })
+    }
+}
+
+fn is_foreign(distrust: &Distrust) -> bool {
+    !matches!(distrust, Distrust::Expired | Distrust::NotValidYet)
+}
+
+/// A name is resolved at each dial, because its address may change.
+async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>, DialError> {
+    let host = match place {
+        Place::Address(address) => return Ok(vec![address]),
+        Place::Host(host) => host,
+    };
+    let found = timeout(HANDSHAKE_TIME, endpoint.outside().net.resolve(host.host())).await.unwrap_or_default();
+    if found.is_empty() {
+        let remedy = format!("check the name and this node's DNS: `getent ahosts {}`", host.host());
+        return Err(Refusal::new(
+            Class::Unreachable,
+            "unreachable",
+            format!("the name {} does not resolve", host.host()),
+        )
+        .remedy(remedy)
+        .into());
+    }
+    Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, host.port())).collect())
+}
+
+/// The failure that says most: an answer, then silence, then a way that could not be tried.
+fn telling(errors: Vec<DialError>) -> Option<DialError> {
+    errors.into_iter().min_by_key(|error| match error {
+        DialError::Failed { .. } => 2,
+        DialError::Silent(_) => 1,
+        _ => 0,
+    })
+}
+
+/// The first success of `attempts`. Each begins at its time, or when all before it have failed. Else all failures, in
+/// the order of the attempts.
+async fn first<T, E, F: Future<Output = Result<T, E>>>(
+    attempts: impl Iterator<Item = (Duration, F)>,
+) -> Result<T, Vec<E>> {
+    let mut left: Vec<_> = attempts.enumerate().collect();
+    left.reverse();
+    let (began, mut under_way, mut errors) = (Instant::now(), FuturesUnordered::new(), Vec::new());
+    loop {
+        if under_way.is_empty() || left.last().is_some_and(|(_, (after, _))| began + *after <= Instant::now()) {
+            let Some((number, (_, attempt))) = left.pop() else { break };
+            under_way.push(async move { attempt.await.map_err(|error| (number, error)) });
+        }
+        let next = left.last().map(|(_, (after, _))| began + *after);
+        tokio::select! {
+            biased;
+            Some(ended) = under_way.next() => match ended {
+                Ok(done) => return Ok(done),
+                Err(error) => errors.push(error),
+            },
+            () = sleep_until(next.unwrap_or(began)), if next.is_some() => {}
+        }
+    }
+    errors.sort_by_key(|(number, _)| *number);
+    Err(errors.into_iter().map(|(_, error)| error).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[test]
+    fn announced_ways_come_first_then_heard_ones_then_tcp_and_none_twice() {
+        let at = |text: &str| Place::from(text.parse::<HostPort>().unwrap());
+        let [listed, mapped, heard] =
+            ["10.0.0.2:7444", "[::ffff:10.0.0.2]:7444", "198.51.100.7:40000"].map(|text| text.parse().unwrap());
+        let outside = External { address: "hub.example.net:7453".parse().ok(), tcp_port: Some(443), is_given: false };
+        let wanted = [
+            (Route::Outside, at("hub.example.net:7454")),
+            (Route::Listed, at("10.0.0.2:7444")),
+            (Route::Heard, at("198.51.100.7:40000")),
+            (Route::Tcp, at("hub.example.net:443")),
+        ];
+        assert_eq!(Ways::new(Role::Data, Some(listed), &outside, &[mapped, heard]).0, wanted);
+        let only_tcp = External { address: None, ..outside };
+        assert_eq!(Ways::new(Role::Data, Some(listed), &only_tcp, &[]).0[1], (Route::Tcp, at("10.0.0.2:443")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_begins_at_its_time_or_when_the_earlier_ones_have_failed() {
+        let race = async |ends: &[(u64, bool)]| {
+            let began = Instant::now();
+            let attempts = ends.iter().zip(0..).map(|((millis, works), number)| {
+                (STAGGER * number, async move {
+                    sleep(Duration::from_millis(*millis)).await;
+                    if *works { Ok(number) } else { Err(number) }
+                })
+            });
+            (first(attempts).await, began.elapsed().as_millis())
+        };
+        assert_eq!(race(&[(100, true), (1, true)]).await, (Ok(0), 100));
+        assert_eq!(race(&[(3000, false), (3000, false), (10, true)]).await, (Ok(2), 510));
+        assert_eq!(race(&[(5, false), (10, true)]).await, (Ok(1), 15));
+        assert_eq!(race(&[(3000, false), (10, false)]).await, (Err(vec![0, 1]), 3000));
+        assert_eq!(race(&[]).await, (Err(vec![]), 0));
+    }
+}
