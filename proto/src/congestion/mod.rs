@@ -3,7 +3,10 @@
 //! Lines between sites lose packets although no queue is full. Cubic, quinn's default, slows down at each loss; BBR sends
 //! as fast as the other end acknowledges. quinn's BBR has one fault: until it has found the bandwidth of the line, its
 //! window grows with each acknowledged byte, and a connection that seldom fills the line never finds it. The next large
-//! change set would then be sent in one burst.
+//! change set would then be sent in one burst. It also overestimates a narrow line and fills its queue, which [`queue`]
+//! prevents.
+
+mod queue;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -11,6 +14,8 @@ use std::time::{Duration, Instant};
 
 use quinn::congestion::{Bbr, BbrConfig, Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
+
+use queue::QueueLimit;
 
 /// How many times the bytes that were in flight lately may be in flight next: the growth of a slow start.
 const GROWTH: u64 = 2;
@@ -25,13 +30,14 @@ pub(crate) struct BoundedBbr(Arc<BbrConfig>);
 impl ControllerFactory for BoundedBbr {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let bbr = Bbr::new(Arc::clone(&self.0), current_mtu);
-        Box::new(Bounded { bbr, acknowledged: 0, peaks: [0; 2], period: now })
+        Box::new(Bounded { bbr, queue: QueueLimit::new(now), acknowledged: 0, peaks: [0; 2], period: now })
     }
 }
 
 #[derive(Clone, Debug)]
 struct Bounded {
     bbr: Bbr,
+    queue: QueueLimit,
     /// Bytes of the acknowledgements that are being processed.
     acknowledged: u64,
     /// The most bytes in flight in this period, and in the one before.
@@ -57,12 +63,14 @@ impl Controller for Bounded {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.acknowledged += bytes;
+        self.queue.on_ack(now, sent, bytes);
         self.bbr.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
         let acknowledged = std::mem::take(&mut self.acknowledged);
         self.in_flight(now, in_flight + acknowledged);
+        self.queue.on_end_acks(now, in_flight + acknowledged);
         self.bbr.on_end_acks(now, in_flight, app_limited, largest);
     }
 
@@ -76,7 +84,7 @@ impl Controller for Bounded {
 
     fn window(&self) -> u64 {
         let used = GROWTH * self.peaks[0].max(self.peaks[1]);
-        self.bbr.window().min(used.max(self.bbr.initial_window()))
+        self.bbr.window().min(used.max(self.bbr.initial_window())).min(self.queue.window())
     }
 
     fn metrics(&self) -> ControllerMetrics {

@@ -1,0 +1,206 @@
+//! Keeps the queue before a narrow line short, for the other machines that share it.
+//!
+//! A router may hold seconds of packets before it drops one. Its queue shows as round trips that stay above the line's
+//! own. The window is then limited to what the line delivers in its own round trip plus [`QUEUE`], which still fills it.
+
+use std::time::{Duration, Instant};
+
+/// The queue that is aimed at. Half of it counts as a queue, which is more than an acknowledgement may be delayed (25 ms).
+const QUEUE: Duration = Duration::from_millis(80);
+
+/// The shortest time over which the line's rate is measured.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The line's own round trip is the least of one to two such periods, because routes change.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// The lowest limit: replication goes on while somebody else fills the queue.
+const FLOOR: u64 = 16 * 1024;
+
+/// The lowest limit while the queue is being drained: four packets.
+const DRAIN_FLOOR: u64 = 6000;
+
+/// The limit that the line's queue sets to a connection's window.
+#[derive(Clone, Debug)]
+pub(super) struct QueueLimit {
+    /// `None` until a queue was seen.
+    limit: Option<u64>,
+    /// The least round trip of this period, and of the one before.
+    least: [Duration; 2],
+    period_began: Instant,
+    interval_began: Instant,
+    /// Bytes that were acknowledged in this interval.
+    delivered: u64,
+    /// The most bytes in flight in this interval.
+    used: u64,
+    /// Since when every acknowledgement has been late.
+    late_since: Option<Instant>,
+    /// Whether a packet that was sent after that was late too. A process that waited for the processor makes only
+    /// those late that were under way.
+    is_queued: bool,
+    /// Until when less is sent than the line carries, so that the connection's own queue never counts as the line.
+    drains_until: Option<Instant>,
+}
+
+impl QueueLimit {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            limit: None,
+            least: [Duration::MAX; 2],
+            period_began: now,
+            interval_began: now,
+            delivered: 0,
+            used: 0,
+            late_since: None,
+            is_queued: false,
+            drains_until: None,
+        }
+    }
+
+    /// The most bytes that may be in flight.
+    pub(super) fn window(&self) -> u64 {
+        let Some(limit) = self.limit else { return u64::MAX };
+        match self.drains_until {
+            Some(_) => scaled(limit, self.base() * 3 / 4, self.base() + QUEUE).max(DRAIN_FLOOR),
+            None => limit,
+        }
+    }
+
+    /// A packet of `bytes` that was `sent` is acknowledged.
+    pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
+        let round_trip = now.saturating_duration_since(sent);
+        self.least[0] = self.least[0].min(round_trip);
+        self.delivered += bytes;
+        if round_trip > self.base() + QUEUE / 2 {
+            self.is_queued |= sent > *self.late_since.get_or_insert(now);
+        } else {
+            (self.late_since, self.is_queued) = (None, false);
+        }
+    }
+
+    /// All packets of an acknowledgement were reported; `in_flight` bytes were under way before it.
+    pub(super) fn on_end_acks(&mut self, now: Instant, in_flight: u64) {
+        self.used = self.used.max(in_flight);
+        self.drains_until = self.drains_until.filter(|until| now < *until);
+        let elapsed = now.saturating_duration_since(self.interval_began);
+        if elapsed < INTERVAL.max(self.base()) {
+            return;
+        }
+        if self.drains_until.is_none() {
+            self.limit = self.next_limit(elapsed);
+        }
+        if now.saturating_duration_since(self.period_began) > PERIOD {
+            self.drains_until = self.is_queued.then(|| now + 2 * (self.base() + QUEUE));
+            (self.least, self.period_began) = ([Duration::MAX, self.least[0]], now);
+        }
+        (self.interval_began, self.delivered, self.used) = (now, 0, 0);
+    }
+
+    fn next_limit(&self, elapsed: Duration) -> Option<u64> {
+        match self.late_since {
+            // Only a line that was busy throughout shows its rate.
+            Some(since) if self.is_queued && since <= self.interval_began && self.used > FLOOR / 2 => {
+                let fitting = scaled(self.delivered, self.base() + QUEUE, elapsed);
+                Some(fitting.max(self.limit.unwrap_or(0) / 2).max(FLOOR))
+            }
+            Some(_) => self.limit,
+            None => self.limit.map(|limit| if self.used > limit / 2 { limit + limit / 4 } else { limit }),
+        }
+    }
+
+    /// The line's own round trip.
+    fn base(&self) -> Duration {
+        self.least[0].min(self.least[1])
+    }
+}
+
+/// `bytes` times `time`, divided by `per`.
+fn scaled(bytes: u64, time: Duration, per: Duration) -> u64 {
+    (bytes as f64 * time.div_duration_f64(per)) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const PACKET: u64 = 1250;
+
+    /// A sender that would keep 2 MB in flight, before a line with an endless queue. Times are milliseconds.
+    struct Line {
+        limit: QueueLimit,
+        zero: Instant,
+        now: u64,
+        megabits: f64,
+        round_trip: f64,
+        free_at: f64,
+        /// When each packet was sent, and when its acknowledgement arrives.
+        flying: VecDeque<(u64, f64)>,
+    }
+
+    impl Line {
+        fn new(megabits: f64, round_trip: f64) -> Self {
+            let (zero, flying) = (Instant::now(), VecDeque::new());
+            Self { limit: QueueLimit::new(zero), zero, now: 0, megabits, round_trip, free_at: 0.0, flying }
+        }
+
+        /// The share of the line that was used in the next `millis`, and the longest queue.
+        fn run(&mut self, millis: u64) -> (f64, f64) {
+            let (each, zero) = (PACKET as f64 * 8e-3 / self.megabits, self.zero);
+            let (mut packets, mut queue) = (0.0, 0.0_f64);
+            let at = |millis| zero + Duration::from_millis(millis);
+            for now in self.now..self.now + millis {
+                let before = self.flying.len();
+                while let Some(&(sent, _)) = self.flying.front().filter(|(_, arrives)| *arrives <= now as f64) {
+                    self.flying.pop_front();
+                    self.limit.on_ack(at(now), at(sent), PACKET);
+                    packets += 1.0;
+                }
+                if self.flying.len() < before {
+                    self.limit.on_end_acks(at(now), before as u64 * PACKET);
+                }
+                while (self.flying.len() as u64) < self.limit.window().min(2_000_000) / PACKET {
+                    self.free_at = self.free_at.max(now as f64) + each;
+                    self.flying.push_back((now, self.free_at + self.round_trip));
+                }
+                queue = queue.max(self.free_at - now as f64);
+            }
+            self.now += millis;
+            (packets * each / millis as f64, queue)
+        }
+    }
+
+    #[test]
+    fn a_narrow_line_stays_full_with_a_short_queue_for_minutes() {
+        for (megabits, round_trip) in [(2.0, 10.0), (5.0, 30.0), (20.0, 150.0)] {
+            let mut line = Line::new(megabits, round_trip);
+            line.run(20_000);
+            let (share, queue) = line.run(120_000);
+            assert!(share > 0.97 && queue < 160.0, "{megabits} Mbit/s: {share} of the line, {queue} ms");
+        }
+    }
+
+    #[test]
+    fn a_line_that_becomes_wider_or_longer_is_filled_again() {
+        for (megabits, round_trip) in [(50.0, 30.0), (5.0, 300.0)] {
+            let mut line = Line::new(5.0, 30.0);
+            line.run(15_000);
+            (line.megabits, line.round_trip) = (megabits, round_trip);
+            line.run(25_000);
+            let (share, _) = line.run(10_000);
+            assert!(share > 0.9, "{megabits} Mbit/s, {round_trip} ms: {share} of the line");
+        }
+    }
+
+    #[test]
+    fn a_process_that_waits_for_the_processor_sees_no_queue() {
+        let mut line = Line::new(1000.0, 0.2);
+        for pause in [50, 120, 300, 1000, 120, 120] {
+            line.run(150);
+            line.now += pause;
+        }
+        line.run(150);
+        assert_eq!(line.limit.window(), u64::MAX);
+    }
+}
