@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -112,22 +112,77 @@ fn host_name() -> Result<NodeName, Refusal> {
     })
 }
 
-/// The first IPv4 address of the interface with the default route; without such a route, the machine's only one.
 fn own_address() -> Result<IpAddr, Refusal> {
-    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let default =
-        routes.lines().filter_map(|line| line.split_once('\t')).find(|(_, rest)| rest.starts_with("00000000"));
+    let read = |table: &str| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let all = all.filter_map(|one| Some((one.interface_name, one.address?.as_sockaddr_in()?.ip())));
-    let all: Vec<_> = all.filter(|(_, address)| !address.is_loopback() && !address.is_link_local()).collect();
-    let found = all.iter().find(|(name, _)| all.len() == 1 || default.is_some_and(|(default, _)| name == default));
-    found.map(|(_, address)| (*address).into()).ok_or_else(|| {
-        Refusal::new(
-            Class::Usage,
-            "no_address",
-            format!("this machine has {} IPv4 addresses and no default route", all.len()),
-        )
-        .field("address")
-        .remedy("choose one of `ip -brief address`, and give it with --address")
+    let ipv4 = all.filter_map(|one| Some((one.interface_name, one.address?.as_sockaddr_in()?.ip())));
+    let ipv4 = ipv4.filter(|(_, address)| !address.is_loopback() && !address.is_link_local());
+    let ipv4: Vec<_> = ipv4.map(|(name, address)| (name, address.into())).collect();
+    choose(&ipv4, &read("route"), &lasting_ipv6(&read("if_inet6")), &read("ipv6_route"))
+}
+
+/// An interface and one of its addresses.
+type Address = (String, IpAddr);
+
+/// The first address of an interface with a default route, IPv4 before IPv6; without such a route, the only one of its
+/// family. The routes are the kernel's tables.
+fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -> Result<IpAddr, Refusal> {
+    let by_ipv4 = rows(routes).filter_map(|row| match row[..] {
+        [name, "00000000", ..] => ipv4.iter().find(|(of, _)| of == name),
+        _ => None,
+    });
+    let by_ipv6 = rows(ipv6_routes).filter_map(|row| match row[..] {
+        [_, "00", .., name] => ipv6.iter().find(|(of, _)| of == name),
+        _ => None,
+    });
+    let family = if ipv4.is_empty() { ipv6 } else { ipv4 };
+    let found = by_ipv4.chain(by_ipv6).next().or(family.first().filter(|_| family.len() == 1));
+    found.map(|(_, address)| *address).ok_or_else(|| {
+        let message = format!("this machine has {} addresses and no default route", ipv4.len() + ipv6.len());
+        Refusal::new(Class::Usage, "no_address", message)
+            .field("address")
+            .remedy("choose one of `ip -brief address`, and give it with --address")
     })
+}
+
+/// The addresses in the kernel's table of IPv6 interfaces that other machines can rely on, public ones first.
+fn lasting_ipv6(table: &str) -> Vec<Address> {
+    /// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_DEPRECATED.
+    const PASSING: u32 = 0x01 | 0x08 | 0x20;
+    let lasting = rows(table).filter_map(|row| {
+        let [address, _, _, "00", flags, name] = row[..] else { return None };
+        let address = Ipv6Addr::from(u128::from_str_radix(address, 16).ok()?);
+        (u32::from_str_radix(flags, 16).ok()? & PASSING == 0).then_some((name, address))
+    });
+    let mut lasting: Vec<_> = lasting.collect();
+    lasting.sort_by_key(|(_, address)| address.is_unique_local());
+    lasting.into_iter().map(|(name, address)| (name.to_owned(), address.into())).collect()
+}
+
+fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
+    table.lines().map(|line| line.split_whitespace().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_default_route_for_ipv4_a_lasting_ipv6_address_is_chosen() {
+        let ipv6 = lasting_ipv6(
+            "fe800000000000000000000000000001 02 40 20 80 eth0\n\
+             fd000000000000000000000000000002 02 40 00 80 eth0\n\
+             20010db80000000000000000000000aa 02 40 00 01 eth0\n\
+             20010db8000000000000000000000011 02 40 00 80 eth0\n",
+        );
+        let any = "0".repeat(32);
+        let default = |name: &str| format!("{any} 00 {any} 00 {any} 00000400 00000001 00000000 00000003 {name}\n");
+        let ipv4 = [("virbr0".to_owned(), IpAddr::from([192, 168, 122, 1]))];
+        let chosen =
+            |ipv4, routes, ipv6_routes: &str| choose(ipv4, routes, &ipv6, ipv6_routes).map(|ip| ip.to_string());
+        assert_eq!(chosen(&ipv4, "virbr0\t007AA8C0\t0", &(default("lo") + &default("eth0"))).unwrap(), "2001:db8::11");
+        assert_eq!(chosen(&ipv4, "virbr0\t00000000\t0", &default("eth0")).unwrap(), "192.168.122.1");
+        assert_eq!(chosen(&ipv4, "", &default("lo")).unwrap(), "192.168.122.1");
+        assert_eq!(chosen(&[], "", &default("lo")).unwrap_err().code, "no_address");
+    }
 }
