@@ -16,6 +16,7 @@ use landfall_agent::gossip::sieve::Sieve;
 use landfall_agent::gossip::wire::{ChitchatId, Message};
 use landfall_agent::send::record::Record;
 use landfall_proto::codec;
+use landfall_proto::endpoint::framing;
 use landfall_proto::frame;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, StorageName, VmId};
 use landfall_proto::invitation::{self, Purpose};
@@ -46,6 +47,7 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All of them.
 pub const TARGETS: &[Target] = &[
     ("frame", frames),
+    ("stream", stream),
     ("control", control),
     ("broker", broker),
     ("data", data),
@@ -88,6 +90,16 @@ fn frames(bytes: &[u8]) {
         let mut stream = bytes;
         while let Ok(Some(_)) = frame::receive_or_end::<ControlRequest, _>(&mut stream, 64 * 1024).await {}
     });
+}
+
+fn stream(bytes: &[u8]) {
+    let Some((greeting, mut rest)) = bytes.split_at_checked(framing::GREETING_LEN) else { return };
+    let Some(role) = framing::role_of(greeting) else { return };
+    let mut written = framing::greeting(role).to_vec();
+    while let Ok(Some(datagram)) = framing::take(&mut rest) {
+        assert_eq!(framing::put(datagram, &mut written), Ok(()));
+    }
+    assert_eq!([&written, rest].concat(), bytes);
 }
 
 fn control(bytes: &[u8]) {

@@ -7,6 +7,7 @@ use landfall_agent::cap_address::frame;
 use landfall_agent::gossip::wire::{ChitchatId, Message, News, NodeDigest, Step, Value};
 use landfall_agent::send::record::Record;
 use landfall_proto::codec;
+use landfall_proto::endpoint::{Role, framing};
 use landfall_proto::id::{Fingerprint, Position, RequestId, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::model::{Command, Found, Proposal};
@@ -76,6 +77,12 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files
+}
+
+fn stream(role: Role) -> Vec<u8> {
+    let mut stream = framing::greeting(role).to_vec();
+    [1, 40, 1200].into_iter().for_each(|length| framing::put(&vec![7; length], &mut stream).unwrap());
+    stream
 }
 
 fn gossip() -> Vec<Vec<u8>> {
@@ -184,6 +191,7 @@ fn frames_of_the_lan() -> Vec<Vec<u8>> {
 pub fn of(target: &str) -> Vec<Vec<u8>> {
     let mut samples = match target {
         "frame" => vec![fs::read(root().join("proto/tests/golden/control_request.bin")).unwrap()],
+        "stream" => [Role::Control, Role::Data].map(stream).into(),
         "control" => golden(&["control_"]),
         "broker" => golden(&["broker_"]),
         "data" => golden(&["data_", "copy_", "pass_", "leaf_"]),

@@ -12,6 +12,7 @@ mod frames;
 mod gossip;
 mod handshakes;
 mod process;
+mod streams;
 mod twin;
 
 use std::time::Duration;

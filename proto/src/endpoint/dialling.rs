@@ -12,7 +12,7 @@ use crate::endpoint::{Alert, DialError, Direction, Inner, Link, presented, socke
 use crate::limits::HANDSHAKE_TIME;
 use crate::tls::{self, Expect};
 use crate::transport;
-use crate::trust::{Distrust, Proven};
+use crate::trust::{Caller, Distrust, Proven};
 
 impl Inner {
     pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expect: Expect) -> Result<Link, DialError> {
@@ -28,6 +28,7 @@ impl Inner {
         let address = socket::real(to);
         let failed = |error: String| DialError::Failed { address, error };
         self.socket.reach(&*self.outside.net, to).map_err(failed)?;
+        self.choose_source(to);
         let connection = match timeout(HANDSHAKE_TIME, driver.connect(&config, to)).await {
             Err(_) | Ok(Ok(Err(ConnectionError::TimedOut))) => return Err(DialError::Silent(address)),
             Ok(Err(error)) => return Err(failed(error.to_string())),
@@ -55,6 +56,23 @@ impl Inner {
             None => Ok(link),
             Some(_) => Err(refused(Close::Removed)),
         }
+    }
+
+    /// Dials another site's node from the local address that it has called: its NAT passes no other.
+    fn choose_source(&self, to: SocketAddr) {
+        if socket::is_made_up(to) || !self.socket.bound.ip().is_unspecified() {
+            return;
+        }
+        let to = socket::real(to);
+        let links = self.table.with(to);
+        // A connection does not survive a change of its source.
+        if links.iter().any(|link| link.direction() == Direction::Outbound) {
+            return;
+        }
+        // The broker is called at the CAP's address, which moves between nodes.
+        let counts = |link: &&Link| link.alpn() != Alpn::Broker && matches!(*link.caller(), Caller::PeerNode { .. });
+        let called = links.iter().rfind(counts).and_then(|link| link.connection().local_ip());
+        self.socket.send_from(to, called, |other| !self.table.with(other).is_empty());
     }
 
     fn server_proof(&self, connection: &quinn::Connection, expect: &Expect) -> Result<Proven, Distrust> {

@@ -4,14 +4,16 @@
 //! A stream's made-up address is its real one with a number as IPv6 flow information. So logs and bounds see the real
 //! IP address, and no UDP packet can claim such an address.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
-use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
+use arc_swap::ArcSwap;
 use futures_util::task::AtomicWaker;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
@@ -56,6 +58,8 @@ pub(crate) struct Socket {
     /// Wakes the receiving task when `ipv6` is bound.
     receiver: AtomicWaker,
     pub(crate) streams: Arc<Streams>,
+    /// The local address to send from, for destinations at which the kernel's choice may not arrive.
+    sources: ArcSwap<BTreeMap<SocketAddr, IpAddr>>,
     /// Which source is read first, so that a busy one cannot starve the others.
     turn: AtomicUsize,
 }
@@ -64,7 +68,23 @@ impl Socket {
     pub(crate) fn bind(net: &dyn Net, address: SocketAddr) -> io::Result<Self> {
         let udp = net.bind(address)?;
         let (bound, streams) = (udp.local_addr()?, Arc::new(Streams::new()));
-        Ok(Self { udp, bound, ipv6: OnceLock::new(), receiver: AtomicWaker::new(), streams, turn: 0.into() })
+        Ok(Self {
+            udp,
+            bound,
+            ipv6: OnceLock::new(),
+            receiver: AtomicWaker::new(),
+            streams,
+            sources: ArcSwap::default(),
+            turn: 0.into(),
+        })
+    }
+
+    /// Sends to `address` from `source`, or from the kernel's choice. Forgets the other addresses unless they are `in_use`.
+    pub(crate) fn send_from(&self, address: SocketAddr, source: Option<IpAddr>, in_use: impl Fn(SocketAddr) -> bool) {
+        self.sources.rcu(|sources| {
+            let others = sources.iter().map(|(to, from)| (*to, *from)).filter(|(to, _)| *to != address && in_use(*to));
+            others.chain(source.map(|source| (address, source))).collect::<BTreeMap<_, _>>()
+        });
     }
 
     /// Prepares for sending to `address`. The error says why that is impossible.
@@ -92,11 +112,12 @@ impl AsyncUdpSocket for Socket {
             self.streams.send(transmit);
             return Ok(());
         }
-        if self.bound.is_ipv6() {
-            return self.udp.try_send(transmit);
-        }
-        match real(transmit.destination) {
-            destination @ SocketAddr::V4(_) => self.udp.try_send(&Transmit { destination, ..*transmit }),
+        let destination = real(transmit.destination);
+        let src_ip = transmit.src_ip.or_else(|| self.sources.load().get(&destination).copied());
+        let transmit = &Transmit { src_ip, ..*transmit };
+        match destination {
+            _ if self.bound.is_ipv6() => self.udp.try_send(transmit),
+            SocketAddr::V4(_) => self.udp.try_send(&Transmit { destination, ..*transmit }),
             SocketAddr::V6(_) => self.ipv6.get().map_or(Ok(()), |socket| socket.try_send(transmit)),
         }
     }

@@ -5,6 +5,7 @@ mod attack;
 mod attacker;
 mod authority;
 mod broker;
+mod carriers;
 mod cast;
 mod codec;
 mod golden;
