@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use landfall_proto::id::NodeName;
+use landfall_proto::model::HostPort;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::config::NodeConfig;
 use serde_json::json;
@@ -33,6 +34,10 @@ pub(crate) struct New {
     /// Example: --address 10.0.0.11
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
+    /// The name or address, and the port, at which other sites reach this node behind a router. Data uses the next port.
+    /// Example: --outside hub.example.net:7453
+    #[arg(long, value_name = "HOST:PORT")]
+    outside: Option<HostPort>,
     /// What runs the VMs; a witness has none. Default: libvirt if that is installed, else directory. Example: --kind witness
     #[arg(long, value_name = "KIND", value_parser = ["libvirt", "directory", "witness"])]
     kind: Option<String>,
@@ -42,7 +47,7 @@ pub(crate) struct New {
 }
 
 pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<(), Ended> {
-    let New { file, storage, .. } = asked;
+    let New { file, storage, outside, .. } = asked;
     if file.exists() {
         let refusal = Refusal::new(Class::Refused, "file_exists", format!("{} exists already", file.display()));
         return Err(refusal.remedy(format!("edit it, then run `landfall config check {}`", file.display())).into());
@@ -55,6 +60,7 @@ pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<
         "# Every key: /usr/share/doc/landfall/examples/landfall.toml\nnode = \"{node}\"\nlisten = \"{any}:7443\"\n\
          advertise = \"{address}\"\ndata_dir = \"/var/lib/landfall/agent\"\nsocket = \"/run/landfall/landfall.sock\"\n"
     );
+    text.extend(outside.iter().map(|outside| format!("outside = \"{outside}\"\n")));
     let hosts_vms = kind != "witness";
     text += &match hosts_vms {
         false => "witness = true\n".to_owned(),
@@ -74,18 +80,25 @@ pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<
     written.map_err(|error| unwritable(file, &error))?;
     let shown = match output {
         Format::Json => {
-            format!("{}\n", json!({"file": file.to_string_lossy(), "node": node, "advertise": address, "kind": kind}))
+            let file = file.to_string_lossy();
+            format!("{}\n", json!({"file": file, "node": node, "advertise": address, "outside": outside, "kind": kind}))
         }
         Format::Table => Facts::default()
             .fact("file", file.display())
             .fact("node", node)
             .fact("address", format!("{}: allow UDP to ports 7443 and 7444 from both sites", address.ip()))
+            .each("outside", outside.as_ref().map(forwarding))
             .fact("kind", kind)
             .each("replicas", hosts_vms.then(|| storage.display()))
             .fact("next", "`systemctl enable --now landfall`")
             .text(&console.style),
     };
     Ok(console.data(shown.as_bytes())?)
+}
+
+fn forwarding(outside: &HostPort) -> String {
+    let port = outside.port();
+    format!("{outside}: at the router, forward UDP port {port} to 7443 and {} to 7444", port.saturating_add(1))
 }
 
 /// Recovery points are plain disk images, so only root may enter, and QEMU, which runs failed-over VMs from them.
