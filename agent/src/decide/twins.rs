@@ -1,22 +1,26 @@
 //! Detects a key that two hosts use.
 //!
-//! A node has one address at a time. After a move or a return it sends from the new address, and never again from the
-//! old one. So two hosts have a key if it sends from one address, another, and the first again, or from both all the
-//! while. Only connections to the same local address are compared: a node with several addresses may call each of this
-//! node's addresses from a different one.
+//! A node has one address at a time, although it may change between two: a site's backup line gives it another one for
+//! a while. So two hosts have a key only if it keeps sending from both. Only connections to the same local address are
+//! compared: a node with several addresses may call each of this node's addresses from a different one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::id::Fingerprint;
+use landfall_proto::limits::KEEP_ALIVE;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 use serde::{Deserialize, Serialize};
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// How long an address is remembered after it was last heard, and an alarm after its last reason.
+/// How long an alarm is remembered after its last reason.
 pub const REMEMBERED: Duration = Duration::from_secs(120);
+
+/// An address is in use until it has been silent for this long. Two must be in use together for as long again, so that
+/// a shorter change of lines is no alarm either.
+const IN_USE: Duration = KEEP_ALIVE.saturating_add(Duration::from_secs(4));
 
 /// Addresses remembered for one key: two are enough for an alarm.
 const ADDRESSES_MAX: usize = 8;
@@ -63,7 +67,7 @@ impl Twins {
     /// Records the links that were active (`heard`) since the last check; returns the new alarms.
     pub fn check(&mut self, heard: &[ActiveLink], now: Time) -> Vec<Twin> {
         self.places.retain(|_, places| {
-            places.retain(|_, place| now.since(place.last) < REMEMBERED);
+            places.retain(|_, place| now.since(place.last) < IN_USE);
             !places.is_empty()
         });
         self.alarms.retain(|_, (_, last)| now.since(*last) < REMEMBERED);
@@ -75,14 +79,10 @@ impl Twins {
             }
             let places = self.places.entry(key).or_default();
             let before = places.get(&one.there).copied();
-            // Since it was last heard here, it was heard elsewhere; or at both since before the last look.
             let elsewhere = before.and_then(|before| {
-                let other = |(there, place): (&String, &Place)| {
-                    let came_back = place.first > before.last && place.last < now;
-                    let both = place.last == now && place.first < now && before.first < now;
-                    (*there != one.there && (came_back || both)).then(|| there.clone())
-                };
-                places.iter().find_map(other).filter(|_| !planted::is(Bug::TwinsUnheard))
+                let together = |place: &Place| place.last.since(place.first.max(before.first));
+                let other = places.iter().find(|(there, place)| **there != one.there && together(place) > IN_USE);
+                other.map(|(there, _)| there.clone()).filter(|_| !planted::is(Bug::TwinsUnheard))
             });
             let place = Place { first: before.map_or(now, |before| before.first), last: now };
             if before.is_some() || places.len() < ADDRESSES_MAX {
@@ -170,24 +170,29 @@ mod tests {
             None,
             "moved: what was on its way is heard beside the new address"
         );
-        assert_eq!(alarm(&[&[A], &[A, B], &[A, B]]), Some(2), "both go on");
-        assert_eq!(alarm(&[&[A, B], &[B, A]]), Some(1));
-        assert_eq!(alarm(&[&[A], &[B], &[A]]), Some(2), "each shuts the other one's connection");
-        assert_eq!(alarm(&[&[A], &[], &[B], &[], &[A]]), Some(4));
+        let looks = IN_USE.as_secs().div_ceil(2) as usize;
+        assert!(alarm(&vec![&[A, B][..]; looks + 3]).is_some(), "both go on");
+        assert!(alarm(&[&[A][..], &[B]].repeat(looks + 2)).is_some(), "each shuts the other one's connection");
+        for away in 0..30 {
+            let (first, backup, both): (&[&str], &[&str], &[&str]) = (&[A], &[B], &[A, B]);
+            let clean = [vec![first; 20], vec![backup; away], vec![first; 20]].concat();
+            assert_eq!(alarm(&clean), None, "{away} looks on a backup line");
+            let late = [vec![first; 20], vec![both], vec![backup; away], vec![both], vec![first; 20]].concat();
+            assert_eq!(alarm(&late), None, "{away} looks on a backup line, and what was on its way");
+        }
     }
 
     #[test]
     fn ways_to_other_addresses_of_this_node_say_nothing_and_an_alarm_ends() {
         let mut twins = Twins::default();
         let other = ActiveLink { here: "192.168.0.1".into(), ..heard(B) };
-        for second in 0..10 {
+        for second in 0..60 {
             let fresh = twins.check(&[heard(A), other.clone()], Time(Duration::from_secs(1000 + second)));
             assert!(fresh.is_empty());
         }
         let at = |second: u64| Time(Duration::from_secs(2000 + second));
-        twins.check(&[heard(A), heard(B)], at(0));
-        assert_eq!(twins.check(&[heard(A), heard(B)], at(2)).len(), 1);
-        assert!(twins.check(&[heard(A), heard(B)], at(4)).is_empty(), "told once");
+        let fresh = (0..60).flat_map(|second| twins.check(&[heard(A), heard(B)], at(second)));
+        assert_eq!(fresh.count(), 1, "reported once");
         assert_eq!(twins.standing().count(), 1);
         twins.check(&[heard(A)], at(200));
         assert_eq!(twins.standing().count(), 0);

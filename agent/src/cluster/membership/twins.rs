@@ -1,6 +1,7 @@
 //! Watches incoming connections for keys that two hosts use ([`twins`](crate::decide::twins)).
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
@@ -53,11 +54,17 @@ pub async fn watch_over(node: Node, standing: watch::Sender<Vec<Twin>>) {
 /// Whose connection it is.
 fn of(link: &Link) -> Option<ActiveLink> {
     let caller = link.caller();
-    let listed = matches!(caller.as_ref(), Caller::Member { .. } | Caller::PeerNode { .. });
-    listed.then(|| ActiveLink {
+    let remote = link.remote();
+    let there = match caller.as_ref() {
+        Caller::Member { .. } => SocketAddr::new(remote.ip().to_canonical(), remote.port()).to_string(),
+        // A NAT may give one node several ports.
+        Caller::PeerNode { .. } => remote.ip().to_canonical().to_string(),
+        _ => return None,
+    };
+    Some(ActiveLink {
         key: caller.key(),
         who: who(&caller),
         here: link.connection().local_ip().map(|address| address.to_string()).unwrap_or_default(),
-        there: link.remote().to_string(),
+        there,
     })
 }
