@@ -33,6 +33,10 @@ const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_prot
 /// Locate).
 const WORKERS: usize = 1;
 
+/// The most threads for work on disks, which are started as needed. Each replica's session holds one while it lasts, so
+/// tokio's usual 512 must come on top of those.
+const BLOCKING_MAX: usize = landfall_store::limits::REPLICAS + 512;
+
 /// How often the agent checks whether the node's VM service answers.
 const VM_SERVICE_CHECK: Duration = Duration::from_secs(3);
 
@@ -181,9 +185,11 @@ fn absolute(file: &Path) -> Result<PathBuf, Vec<Refusal>> {
 }
 
 fn runtime() -> Result<Runtime, Vec<Refusal>> {
-    Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build().map_err(|error| {
-        vec![Refusal::new(Class::Failed, "no_runtime", format!("the process cannot start its threads: {error}"))]
-    })
+    Builder::new_multi_thread().worker_threads(WORKERS).max_blocking_threads(BLOCKING_MAX).enable_all().build().map_err(
+        |error| {
+            vec![Refusal::new(Class::Failed, "no_runtime", format!("the process cannot start its threads: {error}"))]
+        },
+    )
 }
 
 fn start_log() {

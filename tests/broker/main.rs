@@ -36,6 +36,7 @@ mod returning;
 mod rollback;
 mod rotation;
 mod stage;
+mod starving;
 mod steering;
 mod storeless;
 mod storing;

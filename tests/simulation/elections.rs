@@ -250,3 +250,20 @@ async fn in_step(seed: u64) -> String {
 fn two_nodes_that_stand_in_step_are_parted() {
     each_seed("elections::two_nodes_that_stand_in_step_are_parted", 5, in_step);
 }
+
+/// Each sync takes longer than a claim may in a cluster of several.
+async fn alone_with_a_slow_disk(seed: u64) -> String {
+    let world = World::founded_of(1, seed, Weather::CALM).await;
+    world.slow_disk(0, Duration::from_secs(5));
+    for _ in 0..3 {
+        world.until("node that steps down", Duration::from_secs(60), |world| world.owner().is_none()).await;
+        world.until("owner", Duration::from_secs(30), |world| world.owner().is_some()).await;
+    }
+    world.check();
+    world.trace()
+}
+
+#[test]
+fn a_sole_voter_with_a_slow_disk_owns_the_cap_again() {
+    each_seed("elections::a_sole_voter_with_a_slow_disk_owns_the_cap_again", 1, alone_with_a_slow_disk);
+}

@@ -35,6 +35,9 @@ const GIVE_BACK_DEADLINE: Duration = Duration::from_millis(500);
 /// The pause before a majority that did not answer is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// For so many leases a sole voter waits for its claim to be committed.
+const ALONE_WAITS: u32 = 30;
+
 /// The right to act for the CAP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tenure {
@@ -176,6 +179,8 @@ impl Owner {
         let at = self.clock.wall();
         let proposal = Proposal { request: None, at, term: None, command: Command::Claim(self.me) };
         let patience = (self.lease * 2).saturating_sub(t0.since(heard)).max(self.lease / 2);
+        // A sole voter has nobody to make way for. If it gave up on a slow disk, each new claim would queue behind the last.
+        let patience = if self.consensus.status().voters.len() == 1 { self.lease * ALONE_WAITS } else { patience };
         match timeout(patience, self.consensus.propose(proposal)).await {
             Ok(Ok(applied)) => match applied.answer {
                 Ok(Outcome::Claimed { term, vacant }) => {

@@ -1,0 +1,64 @@
+//! A hub whose nodes all get too little processor time to keep an owner, while its branches go on sending.
+
+use std::time::{Duration, Instant};
+
+use landfall_kit::process::{Cluster, Limp, VmFolder, eventually};
+use landfall_kit::say_skipped;
+
+use crate::stage::{LONG, R_CAP, SLACK, enable, found, goes_on, join_up, named_primaries, replicas};
+
+/// How long the hub is starved: longer than connections last without a sign of life, and than a node has to answer.
+const STARVED: Duration = Duration::from_secs(10);
+
+/// Six leases: a candidate that lacks entries waits for three, and an election takes two.
+const RECOVERS: Duration = Duration::from_secs(12);
+
+fn recovers(nodes: &[&str]) {
+    let hub = nodes.iter().fold(replicas(), |hub, node| hub.node(node)).start();
+    let branches = ["a", "b", "c"].map(|name| {
+        let branch = named_primaries(name, &format!("{name}.contoso.test"), &["p1"]).start();
+        join_up(&branch, &hub);
+        put(&branch, name);
+        enable(branch.first(), name);
+        (name, branch)
+    });
+    let last = &branches[2].1;
+    put(last, "late");
+    let agents: Vec<u32> = hub.nodes().iter().map(|node| node.agent_id().unwrap()).collect();
+    let Some(limp) = Limp::new(&agents, 1) else {
+        say_skipped("a_starved_hub", "only root can limit a process, by control groups");
+        return;
+    };
+    // The length of the fault, not a wait for something.
+    std::thread::sleep(STARVED);
+    drop(limp);
+
+    let fed = Instant::now();
+    for node in hub.nodes() {
+        eventually(LONG, "a commit", || node.try_cli(["authorization", "add", last.cap()]));
+    }
+    let took = fed.elapsed();
+    println!("{} nodes commit again after {took:?}", nodes.len());
+    assert!(took < RECOVERS + SLACK, "no owner for {took:?}");
+    let enable = ["vm", "enable", "late", "--to", R_CAP, "--frequency", "30", "--timeout", "120s"];
+    eventually(LONG, "a new replica", || last.first().try_cli(enable));
+    for (vm, _) in &branches {
+        goes_on(hub.first(), vm);
+    }
+    println!("every branch is served after {:?}", fed.elapsed());
+}
+
+fn put(branch: &Cluster, vm: &str) {
+    VmFolder::new(vm).disk("vda", 1 << 20, 9).create_in(&branch.first().vm_path()).unwrap();
+    found(branch.first(), vm);
+}
+
+#[test]
+fn a_starved_hub_of_one_node_recovers_within_seconds() {
+    recovers(&["r1"]);
+}
+
+#[test]
+fn a_starved_hub_of_three_nodes_recovers_within_seconds() {
+    recovers(&["r1", "r2", "r3"]);
+}
