@@ -35,6 +35,7 @@ mod removing;
 mod returning;
 mod rollback;
 mod rotation;
+mod sharing;
 mod stage;
 mod starving;
 mod steering;

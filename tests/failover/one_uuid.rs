@@ -36,12 +36,16 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     // It has moved: what the remedy says helps, and the points that stay are those that were there.
     let takes_over =
         |more: &[&'static str]| q.first().try_cli(enable.iter().chain(&["--take-over"]).chain(more).copied());
+    let failure = takes_over(&["--recovery-points", "4"]).unwrap_err();
+    assert_eq!((failure.exit, failure.code.as_str()), (3, "primary_still_sends"), "{failure}");
+    assert!(failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
+    r1.cli(["vm", "pause", WORK]);
     let failure = takes_over(&[]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
-    r1.cli(["vm", "pause", WORK]);
     // A change set that had begun still becomes a point.
     eventually(LONG, "the sender to meet the pause", || p1.cli(["vm", "show", WORK])["state"] == "suspended");
     let kept = points(r1).unwrap();
+    let last = *kept.last().unwrap();
     takes_over(&["--recovery-points", "4"]).unwrap();
     assert_eq!((points(r1).unwrap(), &r1.cli(["vm", "show", WORK])["connection_point"]), (kept, &Q_CAP.into()));
     r1.cli(["vm", "resume", WORK]);
@@ -51,4 +55,29 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
         if shown["health"] == "critical" { Ok(shown["health_reasons"].to_string()) } else { Err(shown.to_string()) }
     });
     assert!(told.contains(Q_CAP), "{told}");
+
+    q.first().cli(["vm", "set", WORK, "--recovery-points", "0"]);
+    eventually(LONG, "the first one's last point to stay alone beside the newest", || match points(r1) {
+        Ok(points) if points.len() == 2 && points[0] == last => Ok(()),
+        other => Err(format!("{last}: {other:?}")),
+    });
+    assert!(records_of_point(&r, last) > 0);
+}
+
+#[test]
+fn a_trust_group_that_was_named_allows_the_take_over_while_the_first_one_sends() {
+    let (r, p, _) = replicated(&["r1"]);
+    let q = Cluster::of(LANDFALL, "Cluster-Q", Q_CAP).spec(quick("q1")).start();
+    pair(&q, &r);
+    let vm = landfall_kit::process::VmFolder::new("moved").disk("vda", 1 << 20, 3);
+    let enable = ["vm", "enable", "moved", "--to", R_CAP, "--frequency", "30"];
+    for (cluster, more) in [(&p, None), (&q, Some("--take-over"))] {
+        r.first().cli(["authorization", "add", cluster.cap(), "--trust-group", "ours"]);
+        vm.create_in(&cluster.first().vm_path()).unwrap();
+        eventually(LONG, "the VM to be found", || {
+            cluster.first().try_cli(["vm", "show", "moved"]).is_ok_and(|shown| shown["fault"].is_null())
+        });
+        cluster.first().cli(enable.into_iter().chain(more));
+        assert_eq!(r.first().cli(["vm", "show", "moved"])["connection_point"], cluster.cap());
+    }
 }

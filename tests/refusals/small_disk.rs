@@ -1,9 +1,11 @@
 //! A data folder on a small disk, and changes of a VM that do not fit there: the agent's own state keeps its room.
+//! And a small storage location that two primaries share.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
+use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -107,4 +109,38 @@ fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
 fn start(p: &Cluster) {
     p.start_agents();
     p.form();
+}
+
+#[test]
+fn the_primary_that_takes_most_leaves_the_last_room_to_the_other() {
+    let r = cluster("R", &["r1"]).create();
+    let storage = r.first().storage_path();
+    let Some(small) = Small::mount(&storage) else {
+        say_skipped("a small storage location", "only root can mount a small file system");
+        return;
+    };
+    start(&r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let [(_p, work), (q, big)] = [("P", "p1", "work", 1), ("Q", "q1", "big", 8)].map(|(site, node, name, mib)| {
+        let site = cluster(site, &[node]).start();
+        pair(&site, &r);
+        let folder = VmFolder::new(name).disk("vda", mib << 20, 1).create_in(&site.first().vm_path()).unwrap();
+        let enable = ["vm", "enable", name, "--to", r.cap(), "--frequency", "30", "--timeout", "120s"];
+        eventually(SOON, "the VM to be found and enabled", || site.first().try_cli(enable));
+        (site, folder.join("vda.raw"))
+    });
+    mount_remount(&storage, MountFlags::empty(), c"size=20m").unwrap();
+    let rewrite = |disk: &Path, bytes| {
+        File::options().write(true).open(disk).unwrap().write_all(&random_bytes(bytes, 7)).unwrap();
+    };
+    let fault = || q.first().cli(["vm", "show", "big"])["fault"].clone();
+    q.first().cli(["vm", "pause", "big"]);
+    rewrite(&big, 8 << 20);
+    q.first().cli(["vm", "resume", "big"]);
+    eventually(LONG, "the larger one to wait", || fault()["code"] == "room_kept");
+    rewrite(&work, 1 << 20);
+    let before = newest(r.first());
+    eventually(LONG, "points of the smaller one", || newest(r.first()) > before + 1);
+    small.enlarge();
+    eventually(LONG, "the larger one to go on", || fault().is_null());
 }

@@ -60,6 +60,10 @@ fn upgraded(old: &Path, order: &[&str]) {
         assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
         if refused.message.starts_with(&format!("{last} still runs")) { Ok(()) } else { Err(refused.message) }
     });
+    for limit in [["--quota", "1G"], ["--networks", "br0"]] {
+        let refused = r.node(before[0]).try_cli(trust[..3].iter().chain(&limit).copied()).unwrap_err();
+        assert!(refused.code == "older_version" && refused.message.starts_with(last), "{refused}");
+    }
     moves(&r);
     // Until the level is raised each node may go back.
     let back = r.node(before[0]);

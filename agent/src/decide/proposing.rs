@@ -62,7 +62,7 @@ pub fn speaker(command: &Command) -> Speaker {
         | Command::Remove(_)
         | Command::Set { .. }
         | Command::Authorize(_)
-        | Command::Trust { .. }
+        | Command::Amend(..)
         | Command::RetainDefinition { .. }
         | Command::Deauthorize(_)
         | Command::Pair { .. }
@@ -140,7 +140,7 @@ mod tests {
         Resume any           Resync any           Failover any        Network any          Adjust any
         Drain any            Followed any         RetireCa any        Follow any           HalfEnded any
         Raise owner          TakeOver any         RecordFormats sender
-        Measured holder      Notified owner       Trust any           RetainDefinition any
+        Measured holder      Notified owner       Amend any           RetainDefinition any
     ";
 
     /// The messages of a file of golden bytes.

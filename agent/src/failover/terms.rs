@@ -17,6 +17,7 @@ impl Failover {
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
         terms.trusted = state.is_trusted(&replica.primary);
+        terms.networks = state.allowance(&replica.primary).networks;
         if let Some(definition) = own.as_ref().or(state.home_definition(replica.vm.id)) {
             terms.retired = Some(definition.xml.clone());
             terms.left_from_here = definition.node == self.node.name;

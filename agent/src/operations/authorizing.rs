@@ -3,23 +3,28 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{PrimaryPattern, StorageName};
 use landfall_proto::level::{Form, Level};
-use landfall_proto::model::{Command, Outcome, Proposal};
+use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
 use landfall_store::State;
 
+use crate::decide::share::size;
 use crate::decide::storage_name::{self, Host, Named};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
 use landfall_api::events::Happening;
 use landfall_api::shapes::authorization::{
-    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust,
+    Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
 use landfall_api::shapes::vm::NamedVm;
 
 /// The authorization table, by primary.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
     let state = node.state();
-    let status = |entry: Authorization| AuthorizationStatus { trusted: state.trusted.contains(&entry.primary), entry };
-    state.authorization.values().map(|entry| status(entry.clone().into())).collect()
+    state.authorization.values().map(|entry| status(&state, entry.clone().into())).collect()
+}
+
+fn status(state: &State, entry: Authorization) -> AuthorizationStatus {
+    let (trusted, Allowance { quota, networks }) = state.present_terms(&entry.primary);
+    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
 }
 
 /// Adds an entry, or replaces the one with the same primary. Refused if no node has the storage location.
@@ -30,21 +35,26 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
     Ok(entry)
 }
 
-/// Sets whether a primary is trusted, and adds its entry if there is none.
-pub async fn trust(
+/// Changes the trust or the limits of a primary, and adds its entry if there is none.
+pub async fn change(
     node: &Node,
     primary: PrimaryPattern,
-    AuthorizationTrust { trusted, storage, trust_group }: AuthorizationTrust,
+    to: AuthorizationChange,
 ) -> Result<AuthorizationStatus, Refusal> {
-    crate::node::levels::known_everywhere(node, "trust in a primary", Level(4))?;
+    let what = match (&to.quota_bytes, &to.networks) {
+        (Some(_), _) => "a quota",
+        (None, Some(_)) => "a list of networks",
+        (None, None) => "trust in a primary",
+    };
+    crate::node::levels::known_everywhere(node, what, Level(4))?;
     let state = node.state();
     // Trust can always be withdrawn, whatever has become of the entry's storage location.
-    if storage.is_some() || !state.authorization.contains(&primary) {
-        check_storage(node, storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
+    if to.storage.is_some() || !state.authorization.contains(&primary) {
+        check_storage(node, to.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
     }
-    let command = Command::Trust { form: Form, primary: primary.clone(), trusted, storage, trust_group };
-    let (outcome, _) = node.proposer.commit(command).await?;
-    let status = AuthorizationStatus { entry: node.state().present_entry(&primary)?.into(), trusted };
+    let (outcome, _) = node.proposer.commit(Command::Amend(Form, primary.clone(), Box::new(to.into()))).await?;
+    let state = node.state();
+    let status = status(&state, state.present_entry(&primary)?.into());
     record(node, &status, &outcome);
     Ok(status)
 }
@@ -54,9 +64,13 @@ fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
     absent.map_or(Ok(()), |there| Err(storage_name::refusal(storage, &there)))
 }
 
-fn record(node: &Node, AuthorizationStatus { entry, trusted }: &AuthorizationStatus, outcome: &Outcome) {
+fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
+    let AuthorizationStatus { entry, trusted, quota_bytes, networks } = status;
+    let quota = quota_bytes.map(|bytes| format!(", up to {} on a node", size(bytes))).unwrap_or_default();
+    let networks =
+        networks.as_ref().map(|names| format!(", with the networks {:?}", Vec::from_iter(names))).unwrap_or_default();
     let trust = if *trusted { ", and its definitions are trusted" } else { "" };
-    let message = format!("{} may replicate into '{}'{trust}", entry.primary, entry.storage);
+    let message = format!("{} may replicate into '{}'{quota}{networks}{trust}", entry.primary, entry.storage);
     let event = match outcome {
         // It replaced one of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {

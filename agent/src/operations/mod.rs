@@ -40,7 +40,7 @@ use crate::vms::actions::{
 use crate::vms::parts::Parts;
 use crate::vms::status::{self, failover_status};
 use landfall_api::shapes::authorization::{
-    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust,
+    Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
 use landfall_api::shapes::ca::{ClusterRotateCa, ClusterRotation};
@@ -218,12 +218,12 @@ impl Operations for Agent {
         Ok(authorizing::list(&self.control()?.node))
     }
 
-    async fn authorization_trust(
+    async fn authorization_change(
         &self,
         of: PrimaryPattern,
-        to: AuthorizationTrust,
+        to: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        authorizing::trust(&self.control()?.node, of, to).await
+        authorizing::change(&self.control()?.node, of, to).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {

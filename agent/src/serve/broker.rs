@@ -6,18 +6,22 @@
 use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
+use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::decide::placement::{self, PlacementRequest};
+use crate::decide::take_over;
+use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::assignment::{location, replica_of};
 use crate::node::awaiting::await_registered;
+use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
 use crate::node::question;
@@ -44,8 +48,24 @@ const CLAIM_WAIT: Duration = Duration::from_secs(1);
 /// How long a forwarded Place may take: all tries of the owner.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(20);
 
+/// How long the holder may take to say which points it has: within a client's patience with one agent.
+const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
+
+/// The level since which the point of a replaced primary is retained.
+const RETAINS_SINCE: Level = Level(4);
+
 /// Answers one request of `primary`, the CAP (or FQDN) that the caller's certificate proved.
 pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> BrokerAnswer {
+    answer_with(node, None, primary, request).await
+}
+
+/// As [`answer`], with this node's own replicas, about which it then need not call itself.
+pub(super) async fn answer_with(
+    node: &Node,
+    own: Option<&Replicas>,
+    primary: &Fqdn,
+    request: BrokerRequest,
+) -> BrokerAnswer {
     if let Some(refusal) = peers::outdated(node, primary) {
         node.events.refuse("primary_refused", primary.as_str(), &refusal.message);
         return BrokerAnswer::Refused(refusal);
@@ -53,7 +73,7 @@ pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> Brok
     let answered = match request {
         BrokerRequest::Probe => probe(node, primary),
         BrokerRequest::Place(place) => place_or_forward(node, primary, *place).await,
-        BrokerRequest::TakeOver(_, place) => take_over(node, primary, *place).await,
+        BrokerRequest::TakeOver(_, place) => take_over(node, own, primary, *place).await,
         BrokerRequest::Locate { vm, at_least } => locate(node, primary, vm, at_least).await,
         BrokerRequest::Remove { request, vm } => {
             let command = Command::RemoveReplica { vm, primary: Some(primary.clone()) };
@@ -87,13 +107,22 @@ async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Re
 }
 
 /// Makes `primary` the one whose data a replica takes; places one if there is none.
-async fn take_over(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
+async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let state = node.proposer.applied(node.state().applied, Instant::now() + CATCH_UP).await?;
-    if state.replicas.get(&place.vm.id).is_none_or(|replica| replica.primary == *primary) {
+    let Some(replica) = state.replicas.get(&place.vm.id).filter(|replica| replica.primary != *primary) else {
         return place_or_forward(node, primary, place).await;
+    };
+    let mut retains = None;
+    // Another trust group is refused when the command is applied.
+    if state.permit(primary)?.trust_group == replica.trust_group {
+        let holder = holder_figures(node, own, replica).await?;
+        let here = state.cap().ok_or_else(no_quorum)?;
+        let heard_ago = heard::anywhere(node, &replica.primary).await;
+        take_over::check(replica, &holder, heard_ago, here, node.outside.clock.wall())?;
+        retains = holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= RETAINS_SINCE);
     }
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
-    let (name, primary) = (vm.name.clone(), primary.clone());
+    let (name, primary, before) = (vm.name.clone(), primary.clone(), &replica.primary);
     let command = Command::TakeOver {
         form: Form,
         vm: Box::new(vm),
@@ -101,14 +130,30 @@ async fn take_over(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         frequency,
         recovery_points,
         lineage,
+        retains: Since(retains),
     };
     let (Outcome::Placed { replica, .. }, _) = node.proposer.commit_as(request, command).await? else {
         return Err(mismatched("the owner"));
     };
     let at = location(&node.state(), &replica)?;
-    let message = format!("{primary} is the primary of {name} from now on");
+    let stays = retains.map(|point| format!("; point {point} of {before} stays for a week")).unwrap_or_default();
+    let message = format!("{primary} is the primary of {name} from now on{stays}");
     node.events.record(Happening::warning("replica_taken_over", message).vm(replica.vm.id).node(&at.node));
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
+}
+
+/// What the node that receives `replica` knows of it.
+async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) -> Result<HolderFigures, Refusal> {
+    let (vm, receiver) = (replica.vm.id, replica.receiver());
+    let figures = match own.filter(|_| receiver == node.me) {
+        Some(own) => own.figures(vm).await,
+        None => question::figures(vm).answer_of(node, receiver, FIGURES_DEADLINE).await.and_then(|all| all.holder),
+    };
+    figures.ok_or_else(|| {
+        let message = format!("the node that receives the replica of {} does not answer", replica.vm.name);
+        Refusal::new(Class::Unreachable, "holder_unreachable", message)
+            .remedy("try again when `landfall node list` in the replica's cluster shows that node as up")
+    })
 }
 
 /// Has the owner place the replica. If the CAP has no owner, this agent waits, because it notices a new one

@@ -150,7 +150,7 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
             Some(primary) => {
                 let ask = async |request: BrokerRequest| {
                     Some(match admission::admit(node, &caller, Verb::of_broker(&request), None) {
-                        Ok(()) => broker::answer(node, primary, request).await,
+                        Ok(()) => broker::answer_with(node, Some(&services.control.replicas), primary, request).await,
                         Err(refusal) => BrokerAnswer::Refused(refusal),
                     })
                 };

@@ -212,6 +212,8 @@ pub struct Terms {
     pub primary: Option<Fqdn>,
     /// Whether that site may name paths, programs and devices of this host.
     pub trusted: bool,
+    /// The networks of this host that its VMs may join.
+    pub networks: landfall_proto::model::Networks,
     /// The definition that the VM had when it left, if this site is its home.
     pub retired: Option<String>,
     /// Whether it left from this very node, so that the devices in that definition are here.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::{Networks, Quota};
 use crate::id::{Fingerprint, PrimaryPattern, StorageName, TrustGroup, UnixMillis};
 
 /// One row of the authorization table (Hyper-V: VMReplicationAuthorizationEntry). The pattern is its key.
@@ -13,6 +14,21 @@ pub struct AuthorizationEntry {
     pub storage: StorageName,
     /// Replicas created under this entry accept data from entries with the same trust group.
     pub trust_group: TrustGroup,
+}
+
+/// A change of an entry. What it does not name stays as the primary has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Amendment {
+    /// Whether the paths, programs and devices in its VMs' definitions are used here.
+    pub trusted: Option<bool>,
+    /// The storage location.
+    pub storage: Option<StorageName>,
+    /// The trust group.
+    pub trust_group: Option<TrustGroup>,
+    /// Its room on each node.
+    pub quota: Option<Quota>,
+    /// The networks for its VMs.
+    pub networks: Option<Networks>,
 }
 
 /// What a ticket admits.

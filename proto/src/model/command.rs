@@ -338,6 +338,8 @@ pub enum Command {
         recovery_points: u8,
         /// The promotion under which the primary runs; `None` for a VM as it was first enabled.
         lineage: Option<PromotionId>,
+        /// The newest point of the primary that is replaced, which is to stay.
+        retains: Since<4, Option<u64>>,
     },
     /// The formats of images for which none is committed yet, as the VM's sender has them.
     RecordFormats {
@@ -361,19 +363,8 @@ pub enum Command {
     },
     /// Operators were notified of these conditions.
     Notified(Form<3>, super::notified::Notified),
-    /// Says whether the definitions of a primary's VMs are trusted. Its entry is added if there is none.
-    Trust {
-        /// It needs this level.
-        form: Form<4>,
-        /// The entry.
-        primary: PrimaryPattern,
-        /// Whether their paths, programs and devices are used here.
-        trusted: bool,
-        /// The storage location; without one, the primary keeps its own.
-        storage: Option<crate::id::StorageName>,
-        /// The trust group; without one, the primary keeps its own.
-        trust_group: Option<crate::id::TrustGroup>,
-    },
+    /// Changes an authorization entry, which is added if there is none.
+    Amend(Form<4>, PrimaryPattern, Box<super::Amendment>),
     /// Retains the definition that a VM had here, if this cluster is its home.
     RetainDefinition {
         /// It needs this level.

@@ -4,6 +4,7 @@
 
 mod adapter_addresses;
 mod address;
+mod allowance;
 mod authorization;
 mod bandwidth;
 mod branch;
@@ -23,7 +24,8 @@ mod vm;
 
 pub use adapter_addresses::{AddressFault, AddressList, Addresses};
 pub use address::{Family, HostAddress, IpAddr, Subnet, unusable};
-pub use authorization::{AuthorizationEntry, Ticket, TicketKind};
+pub use allowance::{Allowance, Networks, Quota};
+pub use authorization::{Amendment, AuthorizationEntry, Ticket, TicketKind};
 pub use bandwidth::{Bandwidth, Rate};
 pub use branch::{Return, Rival, Side};
 pub use cap_address::CapAddress;

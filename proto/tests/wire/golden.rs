@@ -434,11 +434,14 @@ fn commands() -> Vec<Command> {
 fn fourth_level() -> [Command; 3] {
     let definition = Box::new(HomeDefinition { left_by: promotion_id(), node: node("p1"), xml: "<domain/>".into() });
     let AuthorizationEntry { primary, storage, .. } = entry();
+    let (trusted, quota, networks) = (Some(true), "14M".parse().ok(), "br0,br1".parse().ok());
+    let amendment =
+        landfall_proto::model::Amendment { trusted, storage: Some(storage), trust_group: None, quota, networks };
     let (loss, if_died) = (Loss { millis: 1500, bytes: 4096 }, LossIfDied { at: UnixMillis(9), millis: 700 });
     let (epoch, id, point, if_died) = (epoch(4), promotion_id(), point_name(), Since(Some(if_died)));
     [
         Command::RetainDefinition { form: Form, vm: vm(), definition },
-        Command::Trust { form: Form, primary, trusted: true, storage: Some(storage), trust_group: None },
+        Command::Amend(Form, primary, Box::new(amendment)),
         Command::Failover { vm: vm(), step: Box::new(FailoverStep::Promote { epoch, id, point, loss, if_died }) },
     ]
 }
@@ -451,6 +454,7 @@ fn second_level() -> [Command; 7] {
         frequency: Frequency::HalfMinute,
         recovery_points: 4,
         lineage: None,
+        retains: Since(None),
     };
     let mut places = placing();
     if let Command::Place { allocated, .. } = &mut places {

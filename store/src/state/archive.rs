@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use landfall_proto::id::{Fqdn, MemberId, Position, PrimaryPattern, Revision, VmId};
+use landfall_proto::id::{Fqdn, MemberId, Position, PrimaryPattern, Revision, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
-    Adapter, Addresses, Answer, AuthorizationEntry, Departure, Found, HomeDefinition, LogMark, LossIfDied, Member,
-    NetworkRule, Peer, Primary, Promotion, PromotionId, Replica, Return, Rival, TestRun, Ticket, UnknownRight,
+    Adapter, Addresses, Allowance, Answer, AuthorizationEntry, Departure, Found, HomeDefinition, LogMark, LossIfDied,
+    Member, NetworkRule, Peer, Primary, Promotion, PromotionId, Replica, Return, Rival, TestRun, Ticket, UnknownRight,
 };
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +82,8 @@ enum Row {
     Trusted(Form<4>, PrimaryPattern),
     LossIfDied(Form<4>, VmId, LossIfDied),
     HomeDefinition(Form<4>, VmId, Box<HomeDefinition>),
+    Allowance(Form<4>, PrimaryPattern, Allowance),
+    Replaced(Form<4>, VmId, Vec<(u64, UnixMillis)>),
 }
 
 impl State {
@@ -112,6 +114,8 @@ impl State {
         let changes = self.settings.history.iter().map(|row| Row::Change(Box::new(SettingsChange::clone(row))));
         let entries = self.authorization.values().map(|row| Row::Authorization(Box::new(row.clone())));
         let entries = entries.chain(self.trusted.iter().map(|(primary, ())| Row::Trusted(Form, primary.clone())));
+        let allowances = self.allowances.iter().map(|(key, row)| Row::Allowance(Form, key.clone(), row.clone()));
+        let replaced = self.replaced.iter().map(|(vm, points)| Row::Replaced(Form, *vm, points.clone()));
         let peers = self.peers.values().map(|row| Row::Peer(Box::new(row.clone())));
         let replicas = self.replicas.values().map(|row| Row::Replica(Box::new(row.clone())));
         let primaries = self.primaries.values().map(|row| Row::Primary(Box::new(row.clone())));
@@ -142,7 +146,7 @@ impl State {
             .chain(tickets)
             .chain(values)
             .chain(changes)
-            .chain(entries)
+            .chain(entries.chain(allowances))
             .chain(peers);
         let promotions = self.promotions.iter().map(|(vm, row)| Row::Promotion(*vm, Box::new(row.clone())));
         let promotions = promotions.chain(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(Form, *vm, *row)));
@@ -165,7 +169,7 @@ impl State {
         let homes = self.homes.iter().map(|(vm, adapters)| Row::Home(*vm, adapters.clone()));
         let definitions =
             self.home_definitions.iter().map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into()));
-        let vms = replicas.chain(primaries).chain(farewells).chain(homes).chain(definitions);
+        let vms = replicas.chain(primaries).chain(farewells).chain(homes).chain(definitions).chain(replaced);
         cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules)
     }
 
@@ -203,6 +207,8 @@ impl State {
             Row::Change(row) => self.settings.history.push_back(Arc::new(*row)),
             Row::Authorization(row) => self.authorization.put(row.primary.clone(), *row),
             Row::Trusted(_, primary) => self.trusted.put(primary, ()),
+            Row::Allowance(_, primary, row) => self.allowances.put(primary, row),
+            Row::Replaced(_, vm, points) => self.replaced.put(vm, points),
             Row::LossIfDied(_, vm, loss) => self.losses_if_died.put(vm, loss),
             Row::Peer(row) => self.peers.put(row.list.cap.clone(), *row),
             Row::Replica(row) => self.replicas.put(row.vm.id, *row),

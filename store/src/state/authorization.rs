@@ -1,10 +1,10 @@
 //! The authorization table, and which relationships stand without authorization or peer.
 //!
 //! An exact name goes before a wildcard, a longer wildcard before a shorter. While any server is allowed the table is
-//! not asked: trust group `DEFAULT`, default storage location. It still says who is trusted.
+//! not asked: trust group `DEFAULT`, default storage location. It still says who is trusted, and has the limits.
 
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName, TrustGroup, VmId};
-use landfall_proto::model::{Answer, AuthorizationEntry, Outcome, Replica, Stop};
+use landfall_proto::model::{Allowance, Amendment, Answer, AuthorizationEntry, Outcome, Replica, Stop};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::State;
@@ -77,6 +77,22 @@ impl State {
         self.entry_of(primary).is_some_and(|entry| self.trusted.contains(&entry.primary))
     }
 
+    /// What `primary` may use of this cluster.
+    pub fn allowance(&self, primary: &Fqdn) -> Allowance {
+        self.entry_of(primary).and_then(|entry| self.allowances.get(&entry.primary)).cloned().unwrap_or_default()
+    }
+
+    /// The trust and the limits that `primary` has: of its own entry, or of the wildcard that covers it.
+    pub fn present_terms(&self, primary: &PrimaryPattern) -> (bool, Allowance) {
+        // A wildcard is covered by a wider one, which matches any name in it.
+        let covering = || {
+            self.entry_of(&primary.as_str().replacen('*', "x", 1).parse().ok()?)
+                .filter(|entry| !entry.primary.is_exact())
+        };
+        let Some(entry) = self.authorization.get(primary).or_else(covering) else { return Default::default() };
+        (self.trusted.contains(&entry.primary), self.allowances.get(&entry.primary).cloned().unwrap_or_default())
+    }
+
     /// The entry that changes nothing for `primary`: its own, or one with what it gets without an entry.
     pub fn present_entry(&self, primary: &PrimaryPattern) -> Result<AuthorizationEntry, Refusal> {
         let settings = self.resolved_settings();
@@ -89,41 +105,39 @@ impl State {
         Ok(AuthorizationEntry { primary: primary.clone(), storage, trust_group })
     }
 
-    /// Adds or replaces an entry, which is not trusted.
+    /// Adds or replaces an entry, which is not trusted. Its limits stay: a script that is run again must not lift them.
     pub(super) fn authorize(&mut self, entry: &AuthorizationEntry) -> Answer {
         self.refuse_any_server()?;
-        self.put_entry(entry, false)
+        self.put_entry(entry, false, self.present_terms(&entry.primary).1)
     }
 
-    pub(super) fn trust(
-        &mut self,
-        primary: &PrimaryPattern,
-        trusted: bool,
-        storage: Option<&StorageName>,
-        trust_group: Option<&TrustGroup>,
-    ) -> Answer {
+    pub(super) fn amend(&mut self, primary: &PrimaryPattern, amendment: &Amendment) -> Answer {
+        let Amendment { trusted, storage, trust_group, quota, networks } = amendment.clone();
         if storage.is_some() || trust_group.is_some() {
             self.refuse_any_server()?;
         }
-        let present = self.present_entry(primary)?;
-        let storage = storage.cloned().unwrap_or(present.storage);
-        let trust_group = trust_group.cloned().unwrap_or(present.trust_group);
-        self.put_entry(&AuthorizationEntry { primary: present.primary, storage, trust_group }, trusted)
+        let (present, (was_trusted, had)) = (self.present_entry(primary)?, self.present_terms(primary));
+        let allowance = Allowance { quota: quota.unwrap_or(had.quota), networks: networks.unwrap_or(had.networks) };
+        allowance.quota.check()?;
+        allowance.networks.check()?;
+        let (storage, trust_group) = (storage.unwrap_or(present.storage), trust_group.unwrap_or(present.trust_group));
+        let entry = AuthorizationEntry { primary: present.primary, storage, trust_group };
+        self.put_entry(&entry, trusted.unwrap_or(was_trusted), allowance)
     }
 
     fn refuse_any_server(&self) -> Result<(), Refusal> {
         if !self.resolved_settings().allowed_from_any_server {
             return Ok(());
         }
-        let message = "every paired cluster may replicate here, so an entry can only say whether a primary is trusted";
+        let message = "every paired cluster may replicate here, so an entry can only give trust and limits";
         Err(Refusal::new(Class::Refused, "any_server_allowed", message).field("allowed_from_any_server").remedy(
-            "no entry is needed, and --trusted works without other options; to use the table, run `landfall settings \
+            "no entry is needed, and --trusted, --quota and --networks work without other options; to use the table, run `landfall settings \
              set allowed_from_any_server=false`: only primaries with an entry then replicate here, and all others \
              stop until they have one",
         ))
     }
 
-    fn put_entry(&mut self, entry: &AuthorizationEntry, trusted: bool) -> Answer {
+    fn put_entry(&mut self, entry: &AuthorizationEntry, trusted: bool, allowance: Allowance) -> Answer {
         if !self.authorization.contains(&entry.primary) {
             Self::room(self.authorization.len(), limits::AUTHORIZATION_ENTRIES, "authorization entries")?;
         }
@@ -131,6 +145,10 @@ impl State {
         match trusted {
             true => self.trusted.put(entry.primary.clone(), ()),
             false => drop(self.trusted.take(&entry.primary)),
+        }
+        match allowance == Allowance::default() {
+            true => drop(self.allowances.take(&entry.primary)),
+            false => self.allowances.put(entry.primary.clone(), allowance),
         }
         // An entry that replaced one of another trust group can stop replicas, too.
         let stopped = self.reconcile_stops();
@@ -144,6 +162,7 @@ impl State {
                 .remedy("`landfall authorization list` shows the entries; give one exactly as it is listed"));
         }
         self.trusted.take(pattern);
+        self.allowances.take(pattern);
         Ok(Outcome::Stopped(self.reconcile_stops()))
     }
 

@@ -96,6 +96,10 @@ pub struct State {
     pub authorization: Table<PrimaryPattern, AuthorizationEntry>,
     /// The entries of that table whose primaries' definitions are trusted: see [`State::is_trusted`].
     pub trusted: Table<PrimaryPattern, ()>,
+    /// The limits of those entries that have any: see [`State::allowance`].
+    pub allowances: Table<PrimaryPattern, landfall_proto::model::Allowance>,
+    /// Of replicas that were taken over: the newest point of each replaced primary, and when it was replaced.
+    pub replaced: Table<VmId, Vec<(u64, UnixMillis)>>,
     /// Paired clusters, by CAP.
     pub peers: Table<Fqdn, Peer>,
     /// Replicas kept here.
@@ -213,9 +217,7 @@ impl State {
             Command::Remove(member) => self.remove_member(entry, *member),
             Command::Set { changes, expect, by } => self.set(entry, changes, *expect, by),
             Command::Authorize(row) => self.authorize(row),
-            Command::Trust { form: _, primary, trusted, storage, trust_group } => {
-                self.trust(primary, *trusted, storage.as_ref(), trust_group.as_ref())
-            }
+            Command::Amend(_, primary, amendment) => self.amend(primary, amendment),
             Command::Deauthorize(pattern) => self.deauthorize(pattern),
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),
             Command::Relist(list) => self.relist(entry, list),
@@ -224,8 +226,9 @@ impl State {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
                 self.place(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
             }
-            Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage } => {
-                self.take_replica_over(entry, &PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage))
+            Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage, retains } => {
+                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
+                self.take_replica_over(entry, &request, retains.0)
             }
             Command::Respecify { vm, primary } => self.respecify(vm, primary),
             Command::Copy { vm, epoch, to } => self.copy(entry, *vm, *epoch, *to),

@@ -16,6 +16,9 @@ use crate::limits;
 /// by which any cluster of the trust group became the primary by placing the replica.
 const STAYS_WITH_PRIMARY: Level = Level(2);
 
+/// The most points of replaced primaries that one replica retains: each makes its chains of overlays longer.
+const REPLACED_MAX: usize = 4;
+
 /// What a primary asks for.
 pub(super) struct PlaceRequest<'a> {
     pub(super) vm: &'a VmSpec,
@@ -166,7 +169,12 @@ impl State {
     }
 
     /// Makes another cluster the primary of a replica, which keeps its holder and its points.
-    pub(super) fn take_replica_over(&mut self, entry: Entry, request: &PlaceRequest<'_>) -> Answer {
+    pub(super) fn take_replica_over(
+        &mut self,
+        entry: Entry,
+        request: &PlaceRequest<'_>,
+        retains: Option<u64>,
+    ) -> Answer {
         let permit = self.permit(request.primary)?;
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
@@ -182,6 +190,13 @@ impl State {
                     "add `--recovery-points {kept}` so that they stay; `landfall vm set` can reduce them afterwards"
                 ),
             ));
+        }
+        if let Some(sequence) = retains {
+            let mut points = self.replaced.get(&request.vm.id).cloned().unwrap_or_default();
+            points.retain(|(known, _)| *known != sequence);
+            points.drain(..points.len().saturating_sub(REPLACED_MAX - 1));
+            points.push((sequence, entry.at));
+            self.replaced.put(request.vm.id, points);
         }
         self.place_again(entry, request, None)
     }

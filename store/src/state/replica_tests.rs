@@ -164,6 +164,7 @@ fn a_replica_stays_with_its_primary_once_every_member_knows_that_rule() {
         frequency: Frequency::HalfMinute,
         recovery_points,
         lineage: None,
+        retains: Default::default(),
     };
     assert_eq!(moved.refused(takes_over(kept - 1)), "fewer_points");
     moved.ok(takes_over(kept));

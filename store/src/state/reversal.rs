@@ -55,6 +55,7 @@ impl State {
         self.rivals.take(&vm);
         self.dropped.take(&vm);
         self.unknown_rights.take(&vm);
+        self.replaced.take(&vm);
     }
 
     /// Refuses what must not happen to a replica whose holder still makes it of the disks of the VM that ran there.

@@ -1,7 +1,7 @@
-//! Whose definitions are trusted.
+//! Whose definitions are trusted, and what each primary may use.
 
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, Outcome};
+use landfall_proto::model::{Allowance, Amendment, Command, Networks, Outcome, Quota};
 
 use super::State;
 use super::fixture::{Bench, cap, entry, name};
@@ -9,7 +9,11 @@ use super::fixture::{Bench, cap, entry, name};
 const P: &str = "p-broker-cap.contoso.com";
 
 fn trust(primary: &str, trusted: bool, storage: Option<&str>) -> Command {
-    Command::Trust { form: Form, primary: name(primary), trusted, storage: storage.map(name), trust_group: None }
+    amend(primary, Amendment { trusted: Some(trusted), storage: storage.map(name), ..Amendment::default() })
+}
+
+fn amend(primary: &str, amendment: Amendment) -> Command {
+    Command::Amend(Form, name(primary), Box::new(amendment))
 }
 
 fn is_trusted(bench: &Bench, letter: char) -> bool {
@@ -58,4 +62,27 @@ fn while_any_server_is_allowed_nobody_is_trusted_until_an_entry_says_so() {
     assert!(is_trusted(&bench, 'p') && !is_trusted(&bench, 'q'));
     bench.set(&[("allowed_from_any_server", "false")]);
     assert_eq!(bench.state.permit(&cap('p')).unwrap(), before);
+}
+
+#[test]
+fn limits_stay_until_they_are_lifted_by_name_and_a_new_entry_has_those_of_its_wildcard() {
+    let (mut bench, _) = Bench::ready();
+    let limits = Allowance { quota: Quota(Some(1 << 30)), networks: "br1".parse().unwrap() };
+    let quota = |quota| Amendment { quota: Some(quota), ..Amendment::default() };
+    let networks = |networks| Amendment { networks: Some(networks), ..Amendment::default() };
+    bench.ok(Command::Deauthorize(name(P)));
+    bench.ok(amend("*.contoso.com", quota(limits.quota)));
+    bench.ok(amend("*.contoso.com", networks(limits.networks.clone())));
+    for command in [Command::Authorize(entry(P, "T1")), Command::Authorize(entry(P, "T2")), trust(P, true, None)] {
+        bench.ok(command);
+        assert_eq!(bench.state.allowance(&cap('p')), limits);
+    }
+    assert_eq!(bench.refused(amend(P, quota(Quota(Some(5))))), "invalid_value");
+    bench.ok(amend(P, quota(Quota(None))));
+    assert!(is_trusted(&bench, 'p'));
+    assert_eq!(bench.state.allowance(&cap('p')), Allowance { quota: Quota(None), ..limits.clone() });
+    bench.ok(amend(P, networks(Networks(None))));
+    assert_eq!((bench.state.allowance(&cap('p')), bench.state.allowance(&cap('q'))), (Allowance::default(), limits));
+    bench.ok(Command::Deauthorize(name("*.contoso.com")));
+    assert!(bench.state.allowances.is_empty());
 }

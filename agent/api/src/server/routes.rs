@@ -19,7 +19,7 @@ use super::answer::{Refused, json};
 use super::ask::{Ask, Named, Parameters, Report};
 use super::feed::{self, Feed};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
-use crate::shapes::authorization::{Authorization, AuthorizationTrust};
+use crate::shapes::authorization::{Authorization, AuthorizationChange};
 use crate::shapes::broker::BrokerMove;
 use crate::shapes::ca::ClusterRotateCa;
 use crate::shapes::cluster::{ClusterInit, ClusterJoin, ClusterLeave, ClusterRecover};
@@ -116,7 +116,7 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
         .route("/v1/authorizations", get(authorization_status).post(authorization_add))
         .route(
             "/v1/authorizations/{primary}",
-            get(authorization_preview).patch(authorization_trust).delete(authorization_remove),
+            get(authorization_preview).patch(authorization_change).delete(authorization_remove),
         )
         .route("/v1/peers", get(peer_list).post(peer_accept))
         .route("/v1/peers/invite", post(peer_invite))
@@ -256,7 +256,7 @@ named! {
 named_and_asked! {
     vm_enable(VmEnable); vm_set(VmSet); vm_move(VmMove); vm_seed(SeedRequest); point_export(PointExport);
     point_diff(PointDiff); point_verify(PointVerify); failover(FailoverRequest); network_set(NetworkSet);
-    network_clear(NetworkClear); authorization_trust(AuthorizationTrust);
+    network_clear(NetworkClear); authorization_change(AuthorizationChange);
 }
 
 named_and_awaited! { node_drain; node_remove; vm_disable; }

@@ -144,13 +144,13 @@ impl Operations for Fake {
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
         self.called("authorization_add", entry.clone(), entry)
     }
-    async fn authorization_trust(
+    async fn authorization_change(
         &self,
         primary: PrimaryPattern,
-        request: AuthorizationTrust,
+        request: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        let status = AuthorizationStatus { entry: samples::authorization(), trusted: request.trusted };
-        self.called("authorization_trust", (primary, request), status)
+        let status = AuthorizationStatus { trusted: request.trusted == Some(true), ..samples::authorization().into() };
+        self.called("authorization_change", (primary, request), status)
     }
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
         let stopped = AuthorizationRemoved { primary: primary.clone(), stopped: vec![samples::named_vm()] };

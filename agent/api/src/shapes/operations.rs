@@ -5,7 +5,7 @@ use futures_util::stream::BoxStream;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 
-use super::authorization::{Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust};
+use super::authorization::{Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus};
 use super::broker::{BrokerMove, BrokerMoved, BrokerStatus};
 use super::ca::{ClusterRotateCa, ClusterRotation};
 use super::cluster::{
@@ -187,15 +187,15 @@ pub trait Operations: Send + Sync + 'static {
     /// Looks for faults of this node, its cluster and its peers, for so long at most.
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal>;
 
-    /// The authorization table, with which primaries are trusted.
+    /// The authorization table, with trust and limits.
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
         Ok(self.authorization_list().await?.into_iter().map(Into::into).collect())
     }
-    /// Says whether a primary is trusted, and adds its entry if there is none.
-    async fn authorization_trust(
+    /// Changes the trust or the limits of a primary, and adds its entry if there is none.
+    async fn authorization_change(
         &self,
         _primary: PrimaryPattern,
-        _request: AuthorizationTrust,
+        _request: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
         Err(not_supported())
     }

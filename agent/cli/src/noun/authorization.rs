@@ -3,8 +3,10 @@
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::id::{PrimaryPattern, StorageName, TrustGroup};
+use landfall_proto::model::{Networks, Quota};
 use serde::Deserialize;
 
+use crate::amount::bytes;
 use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::style::Style;
@@ -12,7 +14,7 @@ use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined};
 use landfall_api::client::route;
 use landfall_api::shapes::authorization::{
-    Authorization, AuthorizationRemoved, AuthorizationStatus, AuthorizationTrust, DEFAULT_TRUST_GROUP,
+    Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus, DEFAULT_TRUST_GROUP,
 };
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::settings::Settings;
@@ -43,6 +45,16 @@ pub(crate) enum Verb {
         /// Withdraws --trusted. The primary keeps its storage and trust group unless you name others. Default: off.
         #[arg(long, conflicts_with = "trusted")]
         untrusted: bool,
+        /// The most that the primary's replicas may take on one node, or unlimited. Beyond it only this primary's
+        /// replication waits. The rest of the entry stays unless you name it. Default: as before, at first unlimited.
+        /// Example: --quota 500G
+        #[arg(long, value_name = "SIZE")]
+        quota: Option<Quota>,
+        /// The bridges and libvirt networks of this site that the primary's VMs may join, or any, or none. Other
+        /// adapters stay unconnected. The rest of the entry stays unless you name it. Default: as before, at first
+        /// any. Example: --networks br10,br11
+        #[arg(long, value_name = "NAMES")]
+        networks: Option<Networks>,
     },
     /// Removes an entry. Replication stops for the VMs that it allowed, and the command lists them. On a terminal it asks
     /// first if there are any.
@@ -61,11 +73,12 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<AuthorizationStatus>>("/v1/authorizations").await,
-        Verb::Add { primary, storage, trust_group, trusted, untrusted } => {
+        Verb::Add { primary, storage, trust_group, trusted, untrusted, quota, networks } => {
             let primary = primary.any_cap("primary", session).await?;
-            let answer = if trusted || untrusted {
+            let trusted = (trusted || untrusted).then_some(trusted);
+            let answer = if trusted.is_some() || quota.is_some() || networks.is_some() {
                 let path = route(&["authorizations", primary.as_str()]);
-                let request = AuthorizationTrust { trusted, storage, trust_group };
+                let request = AuthorizationChange { trusted, storage, trust_group, quota_bytes: quota, networks };
                 session.ask(Method::PATCH, &path, Some(&request), None, "adding").await?
             } else {
                 let storage = storage.map_or_else(|| "default".parse(), Ok)?;
@@ -74,9 +87,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?
             };
             let missing = if session.is_brief() { still_missing(&primary, session).await } else { Vec::new() };
-            session.report(&answer, |AuthorizationStatus { entry: Authorization { primary, storage, .. }, trusted }| {
+            session.report(&answer, |status: AuthorizationStatus| {
+                let Authorization { primary, storage, .. } = &status.entry;
+                let quota =
+                    status.quota_bytes.map(|quota| format!("Its replicas may take {} on each node.", bytes(quota)));
+                let joins = status
+                    .networks
+                    .as_ref()
+                    .map(|_| format!("Its VMs may join these networks: {}.", networks_of(&status)));
                 Summary::of(format!("{primary} may replicate to this cluster (storage: {storage})."))
-                    .and([COMMANDS, trust(trusted)])
+                    .and(quota)
+                    .and(joins)
+                    .and([COMMANDS, trust(status.trusted)])
                     .each("Next: ", missing)
             })
         }
@@ -151,6 +173,15 @@ fn trust(trusted: bool) -> &'static str {
     }
 }
 
+/// The networks of an entry, as `--networks` takes them.
+fn networks_of(status: &AuthorizationStatus) -> String {
+    match &status.networks {
+        None => "any".to_owned(),
+        Some(names) if names.is_empty() => "none".to_owned(),
+        Some(names) => names.iter().map(String::as_str).collect::<Vec<_>>().join(","),
+    }
+}
+
 impl ToText for AuthorizationStatus {
     fn text(&self, style: &Style) -> String {
         format!("{}{COMMANDS}\n{}\n", vec![self.clone()].text(style), trust(self.trusted))
@@ -159,10 +190,17 @@ impl ToText for AuthorizationStatus {
 
 impl ToText for Vec<AuthorizationStatus> {
     fn text(&self, style: &Style) -> String {
-        let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP", "TRUSTED"]);
-        for AuthorizationStatus { entry, trusted } in self {
-            let trusted = if *trusted { "yes" } else { "no" }.to_owned();
-            table.row([entry.primary.to_string(), entry.storage.to_string(), entry.trust_group.to_string(), trusted]);
+        let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP", "QUOTA", "NETWORKS", "TRUSTED"]);
+        for status in self {
+            let Authorization { primary, storage, trust_group } = &status.entry;
+            table.row([
+                primary.to_string(),
+                storage.to_string(),
+                trust_group.to_string(),
+                status.quota_bytes.map_or_else(|| "unlimited".to_owned(), bytes),
+                networks_of(status),
+                if status.trusted { "yes" } else { "no" }.to_owned(),
+            ]);
         }
         table.text(style)
     }

@@ -76,7 +76,8 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "DISK")]
         exclude: Vec<DiskTarget>,
         /// For a VM that has moved here from another cluster: takes over its replica and recovery points. That cluster
-        /// may no longer send. Default: off.
+        /// may no longer send. If it still does, the replica's site must run `vm pause` first, or have named a trust group
+        /// for both. Default: off.
         #[arg(long)]
         take_over: bool,
         /// Accepts raw disks of a libvirt VM above 8 GiB. They are read whole every 900 seconds, and the VM cannot migrate

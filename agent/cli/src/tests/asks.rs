@@ -114,10 +114,10 @@ fn cluster_changes() -> Vec<Ask> {
         ("node remove r1 --wait", "node_remove", json!(["r1", 60]), removed),
         ("authorization add p.contoso.com", "authorization_add", entry("DEFAULT"), entry("DEFAULT")),
         ("authorization add P.contoso.com --trust-group T1", "authorization_add", entry("T1"), entry("T1")),
-        ("authorization add p.contoso.com --trusted", "authorization_trust", trust(true, None), trusted),
+        ("authorization add p.contoso.com --trusted", "authorization_change", trust(true, None), trusted),
         (
             "authorization add p.contoso.com --untrusted --storage ssd",
-            "authorization_trust",
+            "authorization_change",
             trust(false, Some("ssd")),
             shape(samples::authorization()),
         ),

@@ -19,6 +19,7 @@ const LINES: &str = "
     authorization add p-broker-cap.contoso.com --storage default
     authorization add *.contoso.com --storage default --trust-group T
     authorization add p.contoso.com --trusted | authorization add p.contoso.com --untrusted
+    authorization add p.contoso.com --quota 500G --networks br10,br11
     peer invite | peer accept CODE | peer list | peer remove p-broker-cap.contoso.com
     peer remove p-broker-cap.contoso.com --yes
     vm list | vm show web | vm locate VirtualMachine_Workload | vm disable web --wait
@@ -55,7 +56,7 @@ fn every_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 93, "a line was lost");
+    assert_eq!(count, 94, "a line was lost");
 }
 
 #[test]

@@ -140,3 +140,40 @@ fn a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobod
     assert_eq!(grow(&mut primary, wanted()), [2, 8]);
     assert_eq!(grow(&mut primary, ReplicaStore::open(&path, VM).unwrap()), [12]);
 }
+
+/// The point of a primary that was replaced.
+#[derive(Debug)]
+struct Retained(u64);
+
+impl Wants for Retained {
+    fn wants(&self, _sequence: u64) -> bool {
+        false
+    }
+
+    fn retains(&self, sequence: u64) -> bool {
+        sequence == self.0
+    }
+}
+
+#[test]
+fn a_retained_point_stays_while_newer_ones_come_and_go() {
+    let folder = tempfile::tempdir().unwrap();
+    for (keep, retained, end) in [(0, 1, vec![1, 13]), (0, 3, vec![3, 13]), (2, 4, vec![4, 10, 12, 13])] {
+        let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], retained);
+        primary.every = 2;
+        let path = folder.path().join(retained.to_string());
+        let mut store = ReplicaStore::open_wanted(&path, VM, Arc::new(Retained(retained))).unwrap();
+        store.set_recovery_points(keep).unwrap();
+        for _ in 0..13 {
+            primary.write();
+            primary.replicate(&mut store).unwrap();
+            check_points(&store, &primary.history);
+        }
+        assert_eq!(listed(&store), end);
+        assert!(depth(&store) < 8, "{} files deep", depth(&store));
+        drop(store);
+        let store = ReplicaStore::open(&path, VM).unwrap();
+        assert_eq!(listed(&store), end[1..]);
+        check_points(&store, &primary.history);
+    }
+}

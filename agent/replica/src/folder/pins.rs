@@ -55,6 +55,11 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
     /// Whether the point `sequence` has to stay listed.
     fn wants(&self, sequence: u64) -> bool;
 
+    /// Whether the point `sequence` stays for days, beside those that retention keeps. Newer points do not wait for it.
+    fn retains(&self, _sequence: u64) -> bool {
+        false
+    }
+
     /// The level that every program speaks which may come to read the files.
     fn level(&self) -> Level {
         Level::OWN
@@ -119,7 +124,12 @@ impl Shared {
     /// Whether a point stays listed and its files as they are: somebody reads it, or will.
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
         let read = self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored);
-        read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
+        read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes)) || self.is_retained(sequence)
+    }
+
+    /// Whether a point stays beside those that retention keeps.
+    pub(super) fn is_retained(&self, sequence: u64) -> bool {
+        self.wants.retains(sequence)
     }
 
     /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.

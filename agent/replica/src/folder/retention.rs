@@ -27,13 +27,11 @@ impl ReplicaStore {
             return Err(refusal);
         }
         let keep = usize::from(self.manifest.recovery_points) + 1;
-        while self.manifest.points.len() > keep {
-            if self.shared.is_pinned(self.manifest.points[0].sequence) {
-                break;
-            }
-            let oldest = self.manifest.points.remove(0);
+        while let Some(at) = self.next_to_go(keep) {
+            let before = self.manifest.points.clone();
+            self.manifest.points.remove(at);
             if let Err(refusal) = self.save() {
-                self.manifest.points.insert(0, oldest);
+                self.manifest.points = before;
                 return Err(refusal);
             }
         }
@@ -41,6 +39,15 @@ impl ReplicaStore {
         self.fold()?;
         self.collect()?;
         self.record_stamps()
+    }
+
+    /// The place of the oldest point, if more than `keep` are listed and nobody reads it. Retained points do not count:
+    /// what goes above one of them is folded into the next point.
+    fn next_to_go(&self, keep: usize) -> Option<usize> {
+        let points = self.manifest.points.iter().enumerate();
+        let counted: Vec<_> = points.filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
+        let (at, oldest) = counted.first().filter(|_| counted.len() > keep)?;
+        (!self.shared.is_pinned(oldest.sequence)).then_some(*at)
     }
 
     /// Takes points off the list that do not stay: those that have a newer one and that nobody reads. What they were

@@ -302,6 +302,12 @@ impl ReplicaStore {
         Err(refused(Code::RootMismatch.word(), message, "compare hashes and send the differences"))
     }
 
+    /// The length of the log of a change set that is staged in part, if there is one.
+    pub fn partly_staged_bytes(&self) -> Option<u64> {
+        self.staging.as_ref().filter(|staging| !staging.whole)?;
+        Some(std::fs::metadata(self.layout().path(STAGED)).map_or(0, |log| log.len()))
+    }
+
     /// Drops what is staged; no error where nothing is.
     pub fn drop_staged(&mut self) -> Result<(), Refusal> {
         (self.staging, self.digest) = (None, None);

@@ -48,6 +48,12 @@ pub fn free_bytes(path: &Path) -> Result<u64, Refusal> {
     Ok(room.f_bavail.saturating_mul(room.f_frsize))
 }
 
+/// The size of the file system of `path`, which exists.
+pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
+    let room = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
+    Ok(room.f_blocks.saturating_mul(room.f_frsize))
+}
+
 /// `bytes` as people read them, rounded up.
 fn megabytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))

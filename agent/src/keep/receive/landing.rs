@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::{Admitted, Receiver};
 use crate::keep::copies::passing::Passing;
+use crate::keep::replicas::shares::Meter;
 
 /// The first level at which nodes recognise the content of a renamed disk.
 const FOLLOWS_NAMES: Level = Level(2);
@@ -31,10 +32,13 @@ impl Receiver {
         let (mut receiving, mut unpacker) = (false, Unpacker::default());
         let (node, pending) = (self.node.clone(), self.pending.clone());
         let mut passing = Passing::new(node, pending, handle.clone(), admitted.vm, admitted.epochs);
+        let mut meter = Meter::new(self.replicas.clone(), admitted.vm);
         while let Some(request) = requests.blocking_recv() {
             let request = unpacker.whole(request);
             let content = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
-            let answer = match request.and_then(|request| self.land_one(handle, admitted, &mut passing, request)) {
+            let answer = match request
+                .and_then(|request| self.land_one(handle, admitted, (&mut passing, &mut meter), request))
+            {
                 Ok(answer) => {
                     if content && !receiving {
                         receiving = true;
@@ -72,7 +76,7 @@ impl Receiver {
         &self,
         handle: &Handle,
         admitted: &Admitted,
-        passing: &mut Passing,
+        (passing, meter): (&mut Passing, &mut Meter),
         request: DataRequest,
     ) -> Result<Option<DataAnswer>, Refusal> {
         let Admitted { vm, epochs, store, .. } = admitted;
@@ -88,6 +92,7 @@ impl Receiver {
                 store.hashes(&disk, node_bytes, first, count).map(|hashes| Some(DataAnswer::Hashes(hashes)))
             }
             DataRequest::Fill(extent) => {
+                meter.fill(extent::data_length(&extent))?;
                 store.fill(epochs, &extent)?;
                 self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
                 Ok(None)
@@ -100,9 +105,18 @@ impl Receiver {
                     Begun::Staging(0) => passing.begin(&store, &set),
                     Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),
                 }
+                meter.restart(store.partly_staged_bytes().unwrap_or_default());
                 Ok(Some(DataAnswer::Go))
             }
             DataRequest::Extent(extent) => {
+                if let Err(refusal) = meter.stage(extent::data_length(&extent)) {
+                    // It cannot become a point, and its room may be what another VM needs.
+                    if store.partly_staged_bytes().is_some() {
+                        store.check_session(epochs)?;
+                        store.drop_staged()?;
+                    }
+                    return Err(refusal);
+                }
                 store.append(epochs, &extent)?;
                 self.replicas.received(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
                 passing.extent(extent);
@@ -114,6 +128,7 @@ impl Receiver {
                 store.finish(epochs, extents)?;
                 let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
                 let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted))?;
+                meter.restart(0);
                 let confirmed = handle.block_on(self.confirmed.ensure(&self.node));
                 Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
             }

@@ -207,6 +207,8 @@ impl Receiver {
         let (this, handle) = (self.clone(), Handle::current());
         let stood = blocking(move || {
             let state = this.stand(&handle, (vm, epochs), &mut guard, (points, &disks, &known));
+            // Afterwards, because a lower number of points makes room.
+            let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));
             Ok((guard, state))
         })
         .await;

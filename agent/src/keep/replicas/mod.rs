@@ -11,6 +11,8 @@ pub mod readings;
 pub mod spacing;
 pub mod stored;
 
+pub(crate) mod shares;
+
 mod registration;
 mod scrubbing;
 mod staging;
@@ -77,6 +79,7 @@ pub struct Replicas {
     unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
     pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
     spacing: Spacing,
+    shares: shares::Shares,
     pub(crate) proving: Proving,
     pub(crate) obstacles: Obstacles,
 }
@@ -111,6 +114,7 @@ impl Replicas {
             unread: Arc::default(),
             pulses: Arc::default(),
             spacing: Spacing::default(),
+            shares: shares::Shares::default(),
             proving: Proving::default(),
             obstacles: Obstacles::default(),
         }
@@ -202,6 +206,7 @@ impl Replicas {
         self.unlisted.lock().remove(&vm);
         self.pulses.lock().remove(&vm);
         self.spacing.forget(vm);
+        self.shares.forget(vm);
     }
 
     /// Closes every store once its current work ends, so that this node finds them unlocked when it begins anew. A
@@ -303,7 +308,9 @@ impl Replicas {
         // Why a failed-over VM does not run is reported with its run.
         let could_run = !figures.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
         let obstacle = || self.obstacles.of(vm).filter(|_| could_run).map(|found| found.to_string());
-        Some(HolderFigures { epoch, fault: figures.fault.clone().or_else(unstaged).or_else(obstacle), ..figures })
+        let waits = || self.shares.lack(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());
+        let fault = figures.fault.clone().or_else(unstaged).or_else(|| waits().map(|lack| lack.to_string()));
+        Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..figures })
     }
 
     /// Waits a moment while something is staged of a replica that this node has just come to hold: it may have been

@@ -1,12 +1,15 @@
-//! Protects the point that a committed failover will read, until it is pinned.
+//! Protects the point that a committed failover will read, until it is pinned, and that of a replaced primary.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Level;
+use landfall_proto::seam::Clock;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
+use crate::decide::take_over;
 use crate::node::Node;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
@@ -19,6 +22,7 @@ const UNKNOWING: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Committed {
     consensus: Consensus,
+    clock: Arc<dyn Clock>,
     vm: VmId,
     since: Instant,
     pulse: Pulse,
@@ -26,7 +30,7 @@ pub(super) struct Committed {
 
 impl Committed {
     pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse) -> Self {
-        Self { consensus: node.consensus.clone(), vm, since: node.since, pulse }
+        Self { consensus: node.consensus.clone(), clock: Arc::clone(&node.outside.clock), vm, since: node.since, pulse }
     }
 }
 
@@ -39,6 +43,12 @@ impl Wants for Committed {
         let tested = state.vm(self.vm).test.map(|test| test.point.sequence);
         let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
         tested == Some(sequence) || promoted == Some(sequence)
+    }
+
+    fn retains(&self, sequence: u64) -> bool {
+        let state = self.consensus.state();
+        let mut replaced = state.replaced.get(&self.vm).into_iter().flatten();
+        replaced.any(|(point, at)| *point == sequence && take_over::is_retained(*at, self.clock.wall()))
     }
 
     fn level(&self) -> Level {

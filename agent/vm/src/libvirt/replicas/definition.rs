@@ -104,6 +104,7 @@ pub type FileSize<'a> = &'a dyn Fn(&str) -> Option<u64>;
 /// The work on one definition.
 struct Deriving<'a> {
     machine: &'a Machine,
+    terms: &'a Terms,
     wanted: &'a Wanted,
     host: &'a Host,
     size: FileSize<'a>,
@@ -129,6 +130,7 @@ pub fn derive(
     let is_test = wanted.role.part == VmRole::Test;
     let mut work = Deriving {
         machine,
+        terms,
         wanted,
         host,
         size,

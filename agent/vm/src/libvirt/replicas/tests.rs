@@ -23,7 +23,13 @@ const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
 const TEST: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e3";
 const OTHER: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e4";
 
-static TERMS: Terms = Terms { primary: None, trusted: false, retired: None, left_from_here: false };
+static TERMS: Terms = Terms {
+    primary: None,
+    trusted: false,
+    networks: landfall_proto::model::Networks(None),
+    retired: None,
+    left_from_here: false,
+};
 
 /// A VM as another site has it: a newer machine type, another bridge, a device of its host.
 const PRIMARY: &str = "<domain type='qemu'><name>web &amp; mail</name><uuid>6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2</uuid>\

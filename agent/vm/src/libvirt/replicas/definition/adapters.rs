@@ -68,6 +68,10 @@ impl Deriving<'_> {
             return;
         }
         let here = self.host.name_of(&name);
+        if !is_own && !self.terms.networks.allows(here) {
+            self.note_forbidden(&mac, here);
+            return unplug(adapter);
+        }
         // One that the operator has named is taken for a bridge of Open vSwitch if it is none of the kernel's.
         let Some((kind_now, key)) = self.network(&kind, here, is_switch || self.host.renamed.contains_key(&name))
         else {
@@ -114,6 +118,16 @@ impl Deriving<'_> {
             "copy it: `virsh nwfilter-dumpxml FILTER` at the VM's site, `virsh nwfilter-define FILE` on this node";
         self.missing("filter_missing", message, remedy);
         adapter.remove(&["filterref"]);
+    }
+
+    fn note_forbidden(&mut self, mac: &str, network: &str) {
+        let primary = self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
+        let why = format!("the VMs of {primary} may not join the network {}", quoted(network));
+        let remedy = format!(
+            "at the replica's site, `landfall authorization list` shows the networks that they may join, and `landfall \
+             authorization add {primary} --networks NAMES` sets them for later failovers"
+        );
+        self.note("adapter_unconnected", format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 
     /// `network` is the name that the adapter's network has at the other site.

@@ -355,3 +355,21 @@ fn variables_are_only_given_to_firmware_of_their_size() {
         assert_eq!(os.child("nvram").unwrap().text, "/r/vars");
     }
 }
+
+#[test]
+fn an_adapter_joins_only_a_network_that_its_primary_is_allowed_by_the_name_that_it_has_here() {
+    let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='theirs'/></interface>\
+                    <interface type='network'><mac address='52:54:00:00:00:02'/><source network='default'/></interface>";
+    let mut case = Case::of(&vm("", adapters));
+    case.host.renamed.insert("theirs".to_owned(), "br-dr".to_owned());
+    for trusted in [false, true] {
+        for (allowed, joined) in [("any", 2), ("br-dr,default", 2), ("br-dr", 1), ("theirs", 0), ("none", 0)] {
+            (case.terms.networks, case.terms.trusted) = (allowed.parse().unwrap(), trusted);
+            let Derived { xml, notes, .. } = case.derive();
+            let sources = xml.matches("<source bridge").chain(xml.matches("<source network")).count();
+            assert_eq!((xml.contains("br-dr"), sources), (joined > 0, joined), "{xml}");
+            let named = notes.iter().filter(|note| note.remedy.contains("p.contoso.com --networks"));
+            assert_eq!(named.count(), 2 - joined, "{allowed}: {notes:?}");
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! How much a primary may still store on a node that it shares with others: by its quota, and by what they need.
+
+use landfall_proto::id::{Fqdn, NodeName};
+use landfall_proto::{Class, Refusal};
+
+/// What stays free for the next change set of each replica of other primaries.
+const KEPT_FOR_EACH: u64 = 256 << 20;
+
+/// No more than this part of a file system is kept free for them.
+const KEPT_PART: u64 = 10;
+
+/// How much a primary may still store, and what limits it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// The bytes.
+    pub bytes: u64,
+    /// The node on which they are counted.
+    pub node: NodeName,
+    /// What its replicas take there, with what they are about to.
+    pub taken: u64,
+    /// What limits it.
+    pub limit: Limit,
+}
+
+/// What limits a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    /// Its quota, of so many bytes.
+    Quota(u64),
+    /// So many bytes of the file system are kept for other primaries.
+    Kept(u64),
+}
+
+/// The bytes that are kept free for so many replicas of other primaries, on a file system of `size`.
+pub fn kept(size: u64, others: usize) -> u64 {
+    KEPT_FOR_EACH.saturating_mul(others as u64).min(size / KEPT_PART)
+}
+
+/// Whether a primary that takes `own` must leave that room to the primaries that take `others`: the room is for those
+/// that take less than the average.
+pub fn must_leave(own: u64, others: &[u64]) -> bool {
+    let together: u128 = others.iter().copied().map(u128::from).sum();
+    !others.is_empty() && u128::from(own) * others.len() as u128 >= together
+}
+
+/// A size for people.
+pub fn size(bytes: u64) -> String {
+    let (unit, shift) =
+        [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
+    let tenths = (u128::from(bytes) * 10) >> shift;
+    format!("{}.{} {unit}", tenths / 10, tenths % 10)
+}
+
+/// Why the replication of a VM of `primary` to the cluster `here` waits. Both sites show it.
+pub fn refusal(primary: &Fqdn, here: &str, room: &Room) -> Refusal {
+    let Room { node, taken, .. } = room;
+    let fewer = "keep fewer points (`landfall vm set VM --recovery-points N`)";
+    let (code, why, remedy) = match room.limit {
+        Limit::Quota(quota) => (
+            "over_quota",
+            format!("the next changes do not fit into its quota of {}", size(quota)),
+            format!("run `landfall authorization add {primary} --quota SIZE` at {here} with a larger size"),
+        ),
+        Limit::Kept(kept) => (
+            "room_kept",
+            format!("the next changes do not fit, since the last {} are kept for other primaries", size(kept)),
+            format!("free space in the storage location of {node}"),
+        ),
+    };
+    let message = format!("the replicas of {primary} take {} on {node} at {here}, and {why}", size(*taken));
+    Refusal::new(Class::Failed, code, message)
+        .remedy(format!("{remedy}, or {fewer}; replication then continues automatically"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_room_is_for_the_primaries_that_take_less_than_the_average() {
+        assert!(!must_leave(900, &[]));
+        assert!(must_leave(900, &[100]) && !must_leave(100, &[900]));
+        assert!(must_leave(500, &[600, 10, 10]), "the second largest as well");
+        assert_eq!([kept(1 << 40, 0), kept(1 << 40, 4), kept(20 << 20, 4)], [0, 1 << 30, 2 << 20]);
+        assert_eq!([size(14 << 20), size(3 << 29), size(1 << 40)], ["14.0 MiB", "1.5 GiB", "1.0 TiB"]);
+    }
+}

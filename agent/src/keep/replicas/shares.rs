@@ -1,0 +1,228 @@
+//! Keeps each primary within its room on this node ([`crate::decide::share`]). Everything here blocks.
+//!
+//! A session reserves room in steps, so that folders are measured once a step and not for each extent.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::model::Replica;
+use landfall_proto::seam::Time;
+use landfall_store::State;
+use parking_lot::Mutex;
+
+use super::Replicas;
+use super::stored::size_of;
+use crate::decide::share::{self, Limit, Room};
+use landfall_api::events::Happening;
+use landfall_replica::image::durable;
+
+/// The largest step, and its largest part of the room that is left: other sessions of the primary need some as well.
+const STEP_MOST: u64 = 64 << 20;
+const STEP_PART: u64 = 16;
+
+/// For how long changes that did not fit are refused unseen, unless there is more room. Sending them again costs
+/// traffic, but the sender may have smaller ones by then.
+const REFUSED_FOR: Duration = Duration::from_secs(3600);
+
+/// What the sessions of this node have reserved, and which replicas wait for room.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Shares {
+    reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
+    waiting: Arc<Mutex<BTreeMap<VmId, Lack>>>,
+}
+
+#[derive(Clone, Debug)]
+struct Lack {
+    /// The room that the changes need at least.
+    needed: u64,
+    since: Time,
+    refusal: Refusal,
+}
+
+impl Shares {
+    /// Why the replica of `vm` waits for room, if it does.
+    pub(super) fn lack(&self, vm: VmId) -> Option<Refusal> {
+        self.waiting.lock().get(&vm).map(|lack| lack.refusal.clone())
+    }
+
+    pub(super) fn forget(&self, vm: VmId) {
+        self.waiting.lock().remove(&vm);
+    }
+}
+
+/// The room of one session, until it is dropped.
+pub(crate) struct Meter {
+    replicas: Replicas,
+    vm: VmId,
+    /// The bytes of the present change set in the log. They take as much again when it is applied.
+    staged: u64,
+    /// The room that is reserved and not used.
+    left: u64,
+    /// What this session has added to the reservation of its replica.
+    reserved: u64,
+}
+
+impl Meter {
+    pub(crate) fn new(replicas: Replicas, vm: VmId) -> Self {
+        Self { replicas, vm, staged: 0, left: 0, reserved: 0 }
+    }
+
+    /// Begins a change set, of which `staged` bytes are here already; or ends one, with 0.
+    pub(crate) fn restart(&mut self, staged: u64) {
+        (self.staged, self.left) = (staged, 0);
+        self.reserve(staged);
+    }
+
+    /// Takes room for `bytes` of a first copy.
+    pub(crate) fn fill(&mut self, bytes: u64) -> Result<(), Refusal> {
+        self.take(bytes)
+    }
+
+    /// Takes room for `bytes` of a change set. After a refusal the caller drops what is staged.
+    pub(crate) fn stage(&mut self, bytes: u64) -> Result<(), Refusal> {
+        self.take(bytes * 2)?;
+        self.staged += bytes;
+        Ok(())
+    }
+
+    fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
+        if bytes > self.left {
+            self.reserve(self.staged);
+            let step = match self.replicas.room(self.vm, None) {
+                None => STEP_MOST,
+                Some(room) if room.bytes >= bytes => (room.bytes / STEP_PART).min(STEP_MOST),
+                Some(room) => {
+                    // As it will be without this change set.
+                    let staged = self.staged * 2;
+                    let room = Room { bytes: room.bytes + staged, taken: room.taken.saturating_sub(staged), ..room };
+                    // The log's own bytes are freed too, and must not look like new room.
+                    let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_PART);
+                    return Err(self.replicas.record_lack(self.vm, needed, &room));
+                }
+            };
+            self.left = step.max(bytes);
+            self.reserve(self.staged + self.left);
+        }
+        self.left -= bytes;
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: u64) {
+        let mut all = self.replicas.shares.reserved.lock();
+        let now = all.remove(&self.vm).unwrap_or_default().saturating_sub(self.reserved) + bytes;
+        all.extend((now > 0).then_some((self.vm, now)));
+        self.reserved = bytes;
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.reserve(0);
+    }
+}
+
+impl Replicas {
+    /// Refuses a session while the changes that were refused last still do not fit.
+    pub(crate) fn check_share(&self, vm: VmId) -> Result<(), Refusal> {
+        let Some(lack) = self.shares.waiting.lock().get(&vm).cloned() else { return Ok(()) };
+        let is_fresh = self.node.outside.clock.now().since(lack.since) < REFUSED_FOR;
+        let Some(room) = self.room(vm, Some(lack.needed)).filter(|room| is_fresh && room.bytes < lack.needed) else {
+            self.shares.forget(vm);
+            return Ok(());
+        };
+        let refusal = self.no_room(vm, &room);
+        self.shares.waiting.lock().insert(vm, Lack { refusal: refusal.clone(), ..lack });
+        Err(refusal)
+    }
+
+    fn record_lack(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
+        let (since, refusal) = (self.node.outside.clock.now(), self.no_room(vm, room));
+        self.shares.waiting.lock().insert(vm, Lack { needed, since, refusal: refusal.clone() });
+        self.node.events.record(Happening::warning("replica_waits", refusal.to_string()).vm(vm).node(&self.node.name));
+        refusal
+    }
+
+    fn no_room(&self, vm: VmId, room: &Room) -> Refusal {
+        let state = self.node.state();
+        match state.replicas.get(&vm).zip(state.cap()) {
+            Some((replica, here)) => share::refusal(&replica.primary, here.as_str(), room),
+            None => Refusal::not_found("replica", &vm.to_string()),
+        }
+    }
+
+    /// What may still be stored for `vm`; `None` if nothing limits it. `needed` is the room for changes that were refused.
+    fn room(&self, vm: VmId, needed: Option<u64>) -> Option<Room> {
+        let state = self.node.state();
+        let replica = state.replicas.get(&vm)?;
+        let limits = self.within_quota(&state, replica).into_iter().chain(self.beside_others(&state, replica, needed));
+        limits.min_by_key(|room| room.bytes)
+    }
+
+    /// The room on the fullest node that keeps `replica`. The holder decides for its copies, which refuse nothing.
+    fn within_quota(&self, state: &State, replica: &Replica) -> Option<Room> {
+        let quota = state.allowance(&replica.primary).quota.0?;
+        let mut taken: BTreeMap<MemberId, u64> = keepers(replica).map(|member| (member, 0)).collect();
+        for one in state.replicas.values().filter(|one| one.primary == replica.primary) {
+            let bytes = self.taken_by(one);
+            for (_, sum) in taken.iter_mut().filter(|(member, _)| keepers(one).any(|keeper| keeper == **member)) {
+                *sum = sum.saturating_add(bytes);
+            }
+        }
+        let (member, taken) = taken.into_iter().max_by_key(|(_, taken)| *taken)?;
+        let node = state.members.get(&member).map_or(&self.node.name, |member| &member.node).clone();
+        Some(Room { bytes: quota.saturating_sub(taken), node, taken, limit: Limit::Quota(quota) })
+    }
+
+    /// The room that leaves the other primaries of the same storage location enough for their next change sets.
+    fn beside_others(&self, state: &State, replica: &Replica, needed: Option<u64>) -> Option<Room> {
+        let beside =
+            || state.replicas.values().filter(|one| one.storage == replica.storage && one.is_kept_at(self.node.me));
+        let others = beside().filter(|one| one.primary != replica.primary).count();
+        if others == 0 {
+            return None;
+        }
+        let (free, size) = space(&self.folder(&replica.storage, replica.vm.id).ok()?)?;
+        let kept = share::kept(size, others);
+        let reserved: u64 = beside().map(|one| self.reserved(one.vm.id)).sum();
+        let bytes = free.saturating_sub(kept).saturating_sub(reserved);
+        // Far from the end, no folder needs to be measured.
+        if bytes >= needed.unwrap_or(STEP_MOST * STEP_PART) {
+            return None;
+        }
+        let mut taken: BTreeMap<&Fqdn, u64> = BTreeMap::new();
+        for one in beside() {
+            *taken.entry(&one.primary).or_default() += self.taken_by(one);
+        }
+        let own = taken.remove(&replica.primary).unwrap_or_default();
+        let leaves =
+            share::must_leave(own.saturating_add(needed.unwrap_or_default()), &Vec::from_iter(taken.into_values()));
+        leaves.then(|| Room { bytes, node: self.node.name.clone(), taken: own, limit: Limit::Kept(kept) })
+    }
+
+    /// What a replica takes on a node, or is about to. Of one that is not here, its holder's last measurement counts.
+    fn taken_by(&self, replica: &Replica) -> u64 {
+        match self.folder(&replica.storage, replica.vm.id) {
+            Ok(folder) if replica.is_kept_at(self.node.me) => size_of(&folder) + self.reserved(replica.vm.id),
+            _ => replica.allocated.0.unwrap_or_default(),
+        }
+    }
+
+    fn reserved(&self, vm: VmId) -> u64 {
+        self.shares.reserved.lock().get(&vm).copied().unwrap_or_default()
+    }
+}
+
+/// The nodes that have the files of `replica`, or are getting them.
+fn keepers(replica: &Replica) -> impl Iterator<Item = MemberId> {
+    let joiner = replica.joiner.map(|joiner| joiner.member);
+    replica.in_sync.iter().copied().chain([replica.receiver()]).chain(joiner)
+}
+
+/// The free bytes and the size of the file system of `folder`.
+fn space(folder: &Path) -> Option<(u64, u64)> {
+    durable::free_bytes(folder).ok().zip(durable::total_bytes(folder).ok())
+}

@@ -1,0 +1,158 @@
+//! What one primary may use of a cluster that others share: room, and networks.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Refusal;
+
+/// The least quota. A smaller number is one whose unit was forgotten.
+const QUOTA_LEAST: u64 = 1 << 20;
+
+/// The most networks of one entry, and the longest name: the table has a thousand entries.
+const NETWORKS_MAX: usize = 64;
+const NETWORK_NAME_MAX: usize = 64;
+
+const QUOTA_FORM: &str = "give a size of at least 1M with its unit, such as 500G or 1.5TiB, or unlimited";
+
+/// The limits of an authorization entry. They apply to each primary that it covers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Allowance {
+    /// Its room on each node.
+    pub quota: Quota,
+    /// The networks for its VMs.
+    pub networks: Networks,
+}
+
+/// The most bytes that a primary's replicas may take on a node; `None` is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Quota(pub Option<u64>);
+
+impl Quota {
+    /// Refuses a quota in which nothing fits.
+    pub fn check(self) -> Result<(), Refusal> {
+        match self.0 {
+            Some(bytes) if bytes < QUOTA_LEAST => Err(Refusal::invalid("quota", &bytes.to_string(), QUOTA_FORM)),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl FromStr for Quota {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let lower = text.trim().to_ascii_lowercase();
+        if matches!(lower.as_str(), "unlimited" | "none") {
+            return Ok(Self(None));
+        }
+        let bytes = size(&lower).filter(|bytes| *bytes >= QUOTA_LEAST);
+        bytes.map(|bytes| Self(Some(bytes))).ok_or_else(|| Refusal::invalid("quota", text, QUOTA_FORM))
+    }
+}
+
+/// The bytes of a size in lower case. As for `truncate` and `dd`, `g` and `gib` count by 1024, and `gb` by 1000.
+fn size(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(text.len()));
+    let unit = match unit.as_bytes() {
+        [] | b"b" => 1,
+        [prefix, rest @ ..] => {
+            let power = b"kmgtp".iter().zip(1..).find(|(known, _)| *known == prefix)?.1;
+            match rest {
+                [] | b"i" | b"ib" => 1024_u128.pow(power),
+                b"b" => 1000_u128.pow(power),
+                _ => return None,
+            }
+        }
+    };
+    let number = number.trim_end();
+    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
+    let scaled: u64 = format!("{whole}{part}").parse().ok()?;
+    let divisor = 10_u128.checked_pow(part.len().try_into().ok()?)?;
+    (u128::from(scaled) * unit / divisor).try_into().ok()
+}
+
+/// The bridges and networks that a primary's VMs may join, by their names at this site; `None` is any.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Networks(pub Option<BTreeSet<String>>);
+
+impl Networks {
+    /// Whether a VM may join the network `name`.
+    pub fn allows(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|names| names.contains(name))
+    }
+
+    /// Refuses too many names, or one that no network can have.
+    pub fn check(&self) -> Result<(), Refusal> {
+        let Some(names) = &self.0 else { return Ok(()) };
+        if names.len() > NETWORKS_MAX {
+            let remedy = format!("name at most {NETWORKS_MAX} networks");
+            return Err(Refusal::invalid("networks", &format!("{} names", names.len()), &remedy));
+        }
+        let is_odd = |letter: char| letter.is_control() || letter == ',';
+        let is_wrong = |name: &&String| !(1..=NETWORK_NAME_MAX).contains(&name.len()) || name.contains(is_odd);
+        let remedy = format!("give names of bridges or libvirt networks, of 1 to {NETWORK_NAME_MAX} bytes each");
+        names.iter().find(is_wrong).map_or(Ok(()), |name| Err(Refusal::invalid("networks", name, &remedy)))
+    }
+}
+
+impl FromStr for Networks {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        match text.trim().to_ascii_lowercase().as_str() {
+            "any" => return Ok(Self(None)),
+            "none" => return Ok(Self(Some(BTreeSet::new()))),
+            _ => {}
+        }
+        // The name of a libvirt network can have spaces, so they only separate if no comma does.
+        let separator = if text.contains(',') { ',' } else { ' ' };
+        let names = text.split(separator).map(str::trim).filter(|name| !name.is_empty());
+        let names: BTreeSet<String> = names.map(str::to_owned).collect();
+        if names.is_empty() {
+            return Err(Refusal::invalid("networks", text, "give names such as br10,br11, or any, or none"));
+        }
+        let networks = Self(Some(names));
+        networks.check().map(|()| networks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_read_as_people_write_it() {
+        for (text, bytes) in [
+            ("14M", Some(14 << 20)),
+            (" 1.5 TiB", Some(3 << 39)),
+            ("500gb", Some(500_000_000_000)),
+            ("2Gi", Some(2 << 30)),
+            ("1048576", Some(1 << 20)),
+            ("Unlimited", None),
+        ] {
+            assert_eq!(text.parse(), Ok(Quota(bytes)), "{text}");
+        }
+        for text in ["", "500", "0", "G", "-1G", "1,5G", "1.2.3G", "5 Gbit", "99999999P", "5é"] {
+            let refusal = text.parse::<Quota>().unwrap_err();
+            assert_eq!(refusal.field.as_deref(), Some("quota"), "{text}");
+        }
+    }
+
+    #[test]
+    fn networks_are_read_as_people_write_them() {
+        let read = |text: &str| text.parse::<Networks>().map(|networks| networks.0.map(Vec::from_iter));
+        for text in ["br1,br0", "br0, br1,", "br0  br1"] {
+            assert_eq!(read(text).unwrap().unwrap(), ["br0", "br1"], "{text}");
+        }
+        assert_eq!(read("Shop net,br0").unwrap().unwrap(), ["Shop net", "br0"]);
+        assert_eq!((read("ANY"), read("none")), (Ok(None), Ok(Some(Vec::new()))));
+        let many = (0..=NETWORKS_MAX).map(|number| format!("br{number},")).collect::<String>();
+        for text in ["", " , ", "a\nb", &"x".repeat(NETWORK_NAME_MAX + 1), &many] {
+            assert!(read(text).is_err(), "{text}");
+        }
+    }
+}
