@@ -56,6 +56,8 @@ fn of(link: &Link) -> Option<ActiveLink> {
     let caller = link.caller();
     let remote = link.remote();
     let there = match caller.as_ref() {
+        // Its address is made up, and the same node may be connected over UDP as well.
+        _ if link.is_over_tcp() => return None,
         Caller::Member { .. } => SocketAddr::new(remote.ip().to_canonical(), remote.port()).to_string(),
         // A NAT may give one node several ports.
         Caller::PeerNode { .. } => remote.ip().to_canonical().to_string(),
