@@ -18,6 +18,7 @@ mod rehoming;
 mod settings;
 mod stage;
 mod takeover;
+mod tcp;
 
 use std::cell::OnceCell;
 use std::str::FromStr;
@@ -34,7 +35,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
-const PARTS: [Part; 21] = [
+const PARTS: [Part; 22] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -48,6 +49,7 @@ const PARTS: [Part; 21] = [
     ("rehoming", |stage, table| table.extend(rehoming::rows(stage::of(stage)))),
     ("takeover", |stage, table| table.extend(takeover::rows(stage::of(stage)))),
     ("lines", |_, table| table.extend(lines::rows())),
+    ("tcp", |_, table| table.extend(tcp::rows())),
     ("crowd", |_, table| table.extend(crowd::rows())),
     ("many", |_, table| table.extend(many::rows())),
     ("libvirt_cycles", |_, table| table.extend(libvirt::cycles::by_size())),
