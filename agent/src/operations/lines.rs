@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use landfall_api::shapes::doctor::RouteInUse;
 use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::CallError;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::control::Reach;
@@ -63,8 +64,13 @@ pub(super) async fn try_all(node: &Node, state: &State, end: Instant) -> Vec<(St
 
 async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -> Tried {
     let [control, data] = [Alpn::Control, Alpn::Data].map(|port| Way::to(&list.cap, member, port));
-    let (talked, carried, back) =
-        tokio::join!(talk(node, &control.target), reach::dial(node, &data), reach::ask_back(node, &control.target));
+    // The first question measures the line, which sets the second one's deadline.
+    let there_and_back = async {
+        let talked = talk(node, &control.target).await;
+        let back = if talked.is_ok() { Some(reach::ask_back(node, &control.target).await) } else { None };
+        (talked, back)
+    };
+    let ((talked, back), carried) = tokio::join!(there_and_back, reach::dial(node, &data));
     let (me, mut tried, state) = (node.name.as_str(), Tried::default(), node.state());
     let is_peer = state.cap() != Some(&list.cap);
     if let Ok((link, _, ahead)) = &talked {
@@ -73,28 +79,36 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
         tried.clock = Some((label.to_owned(), *ahead));
         tried.round_trip = Some((format!("{me} -> {label}"), link.connection().rtt()));
     }
-    let (is_reached, [control, data]) = (talked.is_ok(), addresses(member, is_peer));
+    let [control, data] = addresses(member, is_peer);
     tried.line([me, label], "control", control, talked.map(|(_, line, _)| line));
     tried.line([me, label], "data", data, carried);
     let [control, data] = state.members.get(&node.me).map(|own| addresses(own, is_peer)).unwrap_or_default();
     let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(Line { mtu, route: route.0 }), Err);
     match back {
-        Ok(reached) => {
+        Some(Ok(reached)) => {
             tried.line([label, me], "control", control, outcome(reached.0));
             tried.line([label, me], "data", data, outcome(reached.1));
         }
-        Err(why) if is_reached => tried.line([label, me], "control", control, Err(why)),
+        Some(Err(why)) => tried.line([label, me], "control", control, Err(why)),
         // It was not reached at all, which is already reported.
-        Err(_) => {}
+        None => {}
     }
     tried
 }
 
 /// The kept connection to `target`, and by how many milliseconds its clock is ahead.
 async fn talk(node: &Node, target: &Target) -> Result<(Link, Line, i64), String> {
-    let link = node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
-    let (clock, asked) = (&node.outside.clock, node.outside.clock.now());
-    let answer = question::clock().ask(&node.calls, target, reach::allowing(node, target, CLOCK_DEADLINE)).await;
+    let clock = &node.outside.clock;
+    let ask = async || {
+        let link = node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
+        let (asked, deadline) = (clock.now(), reach::allowing(node, target, CLOCK_DEADLINE));
+        Ok::<_, String>((link, asked, question::clock().ask(&node.calls, target, deadline).await))
+    };
+    let (link, asked, answer) = match ask().await? {
+        // A kept connection may not know yet that its line has become slow.
+        (_, _, Err(CallError::Late(_))) => ask().await?,
+        answered => answered,
+    };
     let theirs = answer.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)?;
     // The clock was read about half-way between question and answer.
     let half = u64::try_from(clock.now().since(asked).as_millis() / 2).unwrap_or(u64::MAX);

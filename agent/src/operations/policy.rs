@@ -335,7 +335,7 @@ mod tests {
         let calls = Cell::new(0);
         let ask = |_: Duration| {
             calls.set(calls.get() + 1);
-            let refusal = Refusal::new(Class::Failed, "not_applied", "not yet");
+            let refusal = Refusal::new(landfall_proto::Class::Failed, "not_applied", "not yet");
             std::future::ready((calls.get() < 3).then_some(Ok(Err(refusal))))
         };
         assert_eq!(until_applied(ask, || true, Instant::now() + WAIT).await, Ok(()));
