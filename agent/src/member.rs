@@ -221,15 +221,19 @@ impl Membership {
         membership.watch_callers(&node, twins);
         membership.be_found(&node, gossip, view);
         membership.run(confirmed.run(node.clone()));
-        membership.run(crate::node::zeroes::keep(node.clone()));
-        membership.act(&node, replicas.clone().run());
+        membership.hold_replicas(&node, replicas, receiver);
         membership.act(&node, senders.run());
         membership.act(&node, failover.run());
-        membership.act(&node, transfer::run(node.clone(), replicas.clone()));
-        membership.act(&node, receiver.reconcile_held());
-        membership.act(&node, leftovers::run(node.clone(), replicas));
         membership.listen(&node, &services);
         Ok(membership)
+    }
+
+    fn hold_replicas(&self, node: &Node, replicas: Replicas, receiver: Receiver) {
+        self.run(crate::node::zeroes::keep(node.clone()));
+        self.act(node, replicas.clone().run());
+        self.act(node, transfer::run(node.clone(), replicas.clone()));
+        self.act(node, receiver.reconcile_held());
+        self.act(node, leftovers::run(node.clone(), replicas));
     }
 
     fn listen(&self, node: &Node, services: &Arc<Services>) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, eventually};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::stage::{LANDFALL, LONG, R_CAP, SLACK, WORK, join_up, primaries, quick, replicas, workload};
 
@@ -50,21 +50,14 @@ fn a_doctor_finds_nothing_where_all_is_well_and_what_is_broken_from_either_side(
     let text = r1.call(["doctor", "-o", "table"]);
     assert!(text.code == Some(0) && text.stdout.starts_with("ok: no fault found"), "{text}");
 
-    // An agent whose announced control address leads nowhere: itself reaches everybody, and nobody reaches it.
+    // An agent whose announced control address leads nowhere is reached through its own connection.
     let mut spec = quick("q1");
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     let q = Cluster::of(LANDFALL, "Cluster-Q", "q-broker-cap.contoso.test").spec(spec).start();
     join_up(&q, &r);
-    let report = finds(q.first(), &["unreachable_control"]);
-    let finding = &report["findings"][0];
-    assert_eq!(
-        (&report["level"], &finding["about"]),
-        (&"critical".into(), &"r1.contoso.test -> q1".into()),
-        "{report}"
-    );
-    assert!(finding["remedy"].as_str().unwrap().contains("127.0.0.1:9"), "{report}");
-    let (report, code, _) = doctor(r1, "15s");
-    assert_eq!((codes(&report), code), (vec!["unreachable_control"], 1), "{report}");
+    let report = finds(q.first(), &[]);
+    let heard = json!([{"from": "r1.contoso.test", "to": "q1", "port": "control", "route": "heard"}]);
+    assert_eq!(report["routes"], heard, "{report}");
     r1.cli(["peer", "remove", "q-broker-cap.contoso.test"]);
     finds(r1, &[]);
 
@@ -73,6 +66,7 @@ fn a_doctor_finds_nothing_where_all_is_well_and_what_is_broken_from_either_side(
     let (report, code, took) = doctor(r1, "8s");
     assert!(codes(&report).starts_with(&["unreachable_control", "unreachable_data"]) && code == 1, "{report}");
     assert!(report["findings"][0]["about"].as_str().unwrap().ends_with("-> p1.contoso.test"), "{report}");
+    assert!(report["findings"][0]["remedy"].as_str().unwrap().starts_with("allow UDP to 127.0.0.1:"), "{report}");
     let (_, _, hurried) = doctor(r1, "1s");
     for (took, most) in [(took, 8), (hurried, 1)] {
         assert!(took < Duration::from_secs(most) + SLACK, "{took:?} of {most} s");

@@ -36,11 +36,11 @@ const fn seeded(seeds: &'static str, found: Found) -> Found {
 
 /// All of them, in the order of [`Bug::ALL`].
 pub fn table() -> Vec<Found> {
-    [of_what_is_kept(), of_who_asks()].concat()
+    [of_the_cluster(), of_what_is_kept(), of_who_asks()].concat()
 }
 
 #[rustfmt::skip]
-fn of_what_is_kept() -> Vec<Found> {
+fn of_the_cluster() -> Vec<Found> {
     vec![
         line(NoVoteHold, "R1", Store, "consensus::tests::a_returning_voter_never_wins_within_a_lease", "two lead within a lease"),
         seeded("1", line(LeaseNotChecked, "R1", Simulation, "cuts::an_owner_that_stood_still_acts_only_once_a_majority_has_confirmed_it", "it acts before it has asked anybody")),
@@ -91,6 +91,12 @@ fn of_what_is_kept() -> Vec<Found> {
         line(RehomedWithoutPatience, "R13", Agent, "decide::rehoming::tests::a_copy_takes_over_at_once_and_without_one_the_primary_is_not_asked_early", "right: None"),
         line(SilenceConvicts, "R7", Agent, "decide::node_loss::tests::a_node_that_was_never_asked_is_not_down_however_long_it_is_silent", "gossip alone convicts"),
         line(StandstillAccuses, "R7", Agent, "decide::node_loss::tests::an_owner_that_stood_still_accuses_no_one", "right: None"),
+    ]
+}
+
+#[rustfmt::skip]
+fn of_what_is_kept() -> Vec<Found> {
+    vec![
         line(PinIgnored, "R4", Replica, "folder::chain_test::a_pinned_point_stays_and_what_is_newer_waits_with_it", "assertion"),
         line(WantedPointGoes, "R4", Replica, "folder::head_test::a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobody_will", "right: [2, 4]"),
         line(RootNotVerified, "R4", Replica, "folder::session_test::a_set_that_does_not_fit_is_refused_and_changes_nothing", "called `Result::unwrap_err()` on an `Ok` value"),

@@ -81,7 +81,7 @@ pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
 fn other_end(link: &Link) -> String {
     let caller = link.caller();
     match caller.as_ref() {
-        Caller::Stranger { .. } => link.remote().ip().to_string(),
+        Caller::Stranger { .. } => link.remote().ip().to_canonical().to_string(),
         caller => who(caller),
     }
 }

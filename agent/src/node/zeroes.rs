@@ -13,9 +13,12 @@ const FILE: &str = "zeroes";
 
 /// Runs until the task is dropped. If the file fails, the hashes are computed when they are needed.
 pub async fn keep(node: Node) {
+    if node.config.witness {
+        return;
+    }
     let (mut states, mut reports) = (node.consensus.watch_state(), node.vms.watch());
     let mut covered = PART_BYTES;
-    while !node.config.witness {
+    loop {
         let bytes = largest_disk(&node);
         if bytes > covered {
             covered = bytes;

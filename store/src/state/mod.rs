@@ -48,7 +48,7 @@ pub use authorization::Permit;
 pub use ca::{CaState, ROTATION_MOST, Rotation};
 pub use farewell::Farewell;
 pub use pause::check_start;
-use primary::EnableRequest;
+use primary::Enabling;
 pub use promotion::{FILLED_BY, KEEP_OR_CANCEL};
 pub use record::{Phase, VmRecord};
 pub use recovery::{GivenUp, Survivor};
@@ -243,8 +243,7 @@ impl State {
             Command::Enable { vm, to, frequency, recovery_points, starts_at, limit, excluded, formats } => {
                 let (frequency, recovery_points, starts_at) = (*frequency, *recovery_points, *starts_at);
                 let (limit, formats) = (limit.as_ref(), &formats.0);
-                let request = EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats };
-                self.enable(entry, to, request)
+                self.enable(entry, to, Enabling { vm, frequency, recovery_points, starts_at, limit, excluded, formats })
             }
             Command::Measured { form: _, vm, epoch, bytes } => self.measured(*vm, *epoch, *bytes),
             Command::Notified(_, notified) => self.record_notified(notified),

@@ -15,7 +15,7 @@ use crate::limits;
 
 /// How a VM is to be replicated.
 #[derive(Clone, Copy)]
-pub(super) struct EnableRequest<'a> {
+pub(super) struct Enabling<'a> {
     pub(super) vm: &'a VmSpec,
     pub(super) frequency: Frequency,
     pub(super) recovery_points: u8,
@@ -31,8 +31,8 @@ impl State {
     }
 
     /// Enables replication; for a VM that replicates to the same cluster already it changes how.
-    pub(super) fn enable(&mut self, entry: Entry, to: &Fqdn, request: EnableRequest<'_>) -> Answer {
-        let EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats } = request;
+    pub(super) fn enable(&mut self, entry: Entry, to: &Fqdn, request: Enabling<'_>) -> Answer {
+        let Enabling { vm, frequency, recovery_points, starts_at, limit, excluded, formats } = request;
         let formats = Since(of_disks(formats, vm));
         let limit = limit.filter(|limit| !limit.is_unlimited()).cloned();
         check_vm(vm)?;

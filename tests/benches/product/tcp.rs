@@ -48,5 +48,7 @@ fn copied(over_tcp: bool, source: &Image) -> f64 {
     };
     // A small VM opens the connection, so that the wait for UDP is not counted.
     first_cycle("small", &image::make(1 << 20));
-    MIB as f64 / first_cycle("large", source).took.as_secs_f64()
+    let took = first_cycle("large", source).took;
+    assert_eq!(node.cli(["vm", "show", "large"])["route"], if over_tcp { "tcp" } else { "listed" });
+    MIB as f64 / took.as_secs_f64()
 }

@@ -4,7 +4,7 @@
 //! complete before it has its name, several disks at once; the folder is synced; the manifest lists the point; the
 //! index is brought up to it; the log is removed; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
 //! through the same steps again: each finds out by itself whether it was done. If nobody needs the point before, its
-//! bases are overwritten instead ([`rewrite`](super::rewrite)).
+//! bases are overwritten instead (`rewrite.rs`).
 
 use std::collections::BTreeMap;
 use std::path::Path;

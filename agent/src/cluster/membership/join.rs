@@ -44,7 +44,7 @@ pub async fn answer(node: &Node, identity_files: &IdentityFiles, link: &Link, re
         Ok(answer) => answer,
         Err(refusal) => {
             let why = format!("a request to join or pair: {refusal}");
-            node.events.refuse("join_refused", &link.remote().ip().to_string(), &why);
+            node.events.refuse("join_refused", &link.remote().ip().to_canonical().to_string(), &why);
             JoinAnswer::Refused(refusal)
         }
     }
