@@ -23,6 +23,7 @@ mod migrating;
 mod minority;
 mod moving;
 mod operating;
+mod pairing;
 mod pausing;
 mod placing;
 mod points;

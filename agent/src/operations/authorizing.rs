@@ -59,7 +59,8 @@ pub async fn change(
     Ok(status)
 }
 
-fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
+/// Refuses a storage location that no node has.
+pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
     let absent = storage_name::absent(storage, &hosts(node, &node.state()));
     absent.map_or(Ok(()), |there| Err(storage_name::refusal(storage, &there)))
 }

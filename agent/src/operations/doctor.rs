@@ -1,5 +1,6 @@
 //! `doctor`: gathers what `decide::doctor` judges, from this node and within a bounded time.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
@@ -88,7 +89,24 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         causes: crate::decide::causes::causes(&state, &found),
         findings: found,
         routes,
+        advice: ways_home(&state),
     })
+}
+
+/// A finding for each site to which VMs replicate, and from which they could not come home.
+fn ways_home(state: &State) -> Vec<Finding> {
+    let sites: BTreeSet<&Fqdn> = state.primaries.values().map(|primary| &primary.to).collect();
+    let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
+        let refusal = state.permit(cap).err()?;
+        Some(Finding {
+            level: Level::Warning,
+            code: "no_way_home".to_owned(),
+            about: cap.to_string(),
+            message: format!("VMs that fail over to {cap} could not come home: {}", refusal.message),
+            remedy: refusal.remedy.unwrap_or_default(),
+        })
+    });
+    missing.collect()
 }
 
 /// Replaces the lines to a site behind NAT with one finding, if no replication needs that direction. `lines` are those

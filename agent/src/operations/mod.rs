@@ -242,6 +242,10 @@ impl Operations for Agent {
         pairing::peer_invite(&self.control()?.node, request).await
     }
 
+    async fn peer_invite_authorized(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
+        pairing::peer_invite_authorized(&self.control()?.node, request).await
+    }
+
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
         let node = self.control()?.node;
         let endpoint = node.calls.endpoint(Alpn::Join).clone();

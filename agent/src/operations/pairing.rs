@@ -9,6 +9,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{self, Purpose};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::join::{Ask, BY_KEY, Invitation, JoinAnswer};
 use landfall_proto::model::{Command, External, HostPort, MemberList, TicketKind};
 use landfall_proto::{Class, Refusal};
@@ -28,9 +29,28 @@ const MOMENT: Duration = Duration::from_secs(5);
 
 /// Makes a pairing code.
 pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
+    invite(node, request, TicketKind::Pair).await
+}
+
+/// Makes a pairing code whose user may replicate here.
+pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
+    needs_level(node, "a code that authorizes", Level(4)).await?;
+    super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
+        refusal.remedy("leave out --authorize, then run `landfall authorization add PEER --storage NAME`")
+    })?;
+    invite(node, request, TicketKind::PairAndAuthorize(Form)).await
+}
+
+/// Refuses `what` unless the cluster has `level`, which a new one reaches in a moment.
+async fn needs_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
+    drop(timeout(MOMENT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
+    known_everywhere(node, what, level)
+}
+
+async fn invite(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<PeerInvited, Refusal> {
     let life = Duration::from_secs(ttl(request.ttl_seconds)?);
     until_announced(node).await?;
-    let (invitation, ticket) = join::invite(node, TicketKind::Pair, life).await?;
+    let (invitation, ticket) = join::invite(node, kind, life).await?;
     Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
 }
 
@@ -43,8 +63,7 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
             .remedy("run `landfall peer accept CODE` in the other cluster"));
     }
     if !invitation.outside.0.is_empty() {
-        drop(timeout(MOMENT, node.consensus.watch_state().wait_for(|state| state.level >= OUTSIDE_SINCE)).await);
-        known_everywhere(node, &format!("the outside address of {}", invitation.cap), OUTSIDE_SINCE)?;
+        needs_level(node, &format!("the outside address of {}", invitation.cap), OUTSIDE_SINCE).await?;
     }
     until_announced(node).await?;
     let own = Box::new(join::own_record(node)?);

@@ -43,6 +43,15 @@ pub enum TicketKind {
     },
     /// Another cluster may pair with this one.
     Pair,
+    /// The same, and that cluster may then replicate here.
+    PairAndAuthorize(crate::level::Form<4>),
+}
+
+impl TicketKind {
+    /// Whether it is a pairing code.
+    pub fn pairs(&self) -> bool {
+        !matches!(self, Self::Join { .. })
+    }
 }
 
 /// A join token or a pairing code as the cluster remembers it. Its secret proves possession and is never sent.

@@ -582,6 +582,8 @@ fn commands_and_outcomes() {
     };
     check("proposal", &commands().into_iter().map(proposal).collect::<Vec<_>>());
     check_all("command", &commands());
+    let join = TicketKind::Join { witness: false, replaces: None };
+    check_all("ticket_kind", &[join, TicketKind::Pair, TicketKind::PairAndAuthorize(Form)]);
     check_all("network_change", &network_changes());
     let outcomes = [
         Outcome::Done,

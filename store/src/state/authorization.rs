@@ -7,7 +7,7 @@ use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName, TrustGroup, VmId};
 use landfall_proto::model::{Allowance, Amendment, Answer, AuthorizationEntry, Outcome, Replica, Stop};
 use landfall_proto::{Class, Code, Refusal};
 
-use super::State;
+use super::{Entry, State};
 use crate::limits;
 
 /// The trust group of replicas while any server is allowed.
@@ -123,6 +123,15 @@ impl State {
         let (storage, trust_group) = (storage.unwrap_or(present.storage), trust_group.unwrap_or(present.trust_group));
         let entry = AuthorizationEntry { primary: present.primary, storage, trust_group };
         self.put_entry(&entry, trusted.unwrap_or(was_trusted), allowance)
+    }
+
+    /// Enables replication, and gives `primary` an entry unless one covers it.
+    pub(super) fn accept_replicas_of(&mut self, entry: Entry, primary: &Fqdn) -> Answer {
+        if self.entry_of(primary).is_none() && !self.resolved_settings().allowed_from_any_server {
+            self.authorize(&self.present_entry(&primary.as_str().parse()?)?)?;
+        }
+        let enabled = [("replication_enabled".to_owned(), Some("true".to_owned()))];
+        self.set(entry, &enabled.into(), None, "peer invite --authorize")
     }
 
     fn refuse_any_server(&self) -> Result<(), Refusal> {

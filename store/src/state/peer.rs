@@ -1,7 +1,7 @@
 //! Paired clusters: one CA is pinned to one CAP name and one name to one CA, and a member list never goes back.
 
 use landfall_proto::id::{Fingerprint, Fqdn, VmId};
-use landfall_proto::model::{Answer, CapAddress, MemberList, Outcome, Peer};
+use landfall_proto::model::{Answer, CapAddress, MemberList, Outcome, Peer, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -27,9 +27,10 @@ fn check_list(list: &MemberList) -> Result<(), Refusal> {
 impl State {
     /// Pairs with a cluster; the same pairing again only takes over a newer member list.
     pub(super) fn pair(&mut self, entry: Entry, peer: &Peer, ticket: Option<(u64, Fingerprint)>) -> Answer {
-        if let Some((id, key)) = &ticket {
-            self.usable_ticket(entry, *id, key, Purpose::Pair)?;
-        }
+        let code = ticket.map(|(id, key)| self.usable_ticket(entry, id, &key, Purpose::Pair)).transpose()?;
+        // Only the first use: a peer must not bring back an entry that an operator has removed.
+        let authorizes =
+            code.is_some_and(|code| code.used_by.is_none() && matches!(code.kind, TicketKind::PairAndAuthorize(_)));
         let cap = &peer.list.cap;
         check_list(&peer.list)?;
         if peer.ca.is_empty() || peer.ca.len() > limits::CA_CERTIFICATE {
@@ -58,6 +59,9 @@ impl State {
             Some(known) if known.list.position >= peer.list.position => kept.list = known.list.clone(),
             Some(_) => {}
             None => Self::room(self.peers.len(), limits::PEERS, "peers")?,
+        }
+        if authorizes {
+            self.accept_replicas_of(entry, cap)?;
         }
         self.peers.put(cap.clone(), kept);
         if let Some((id, key)) = ticket {

@@ -249,6 +249,27 @@ fn a_pairing_code_pairs_one_key() {
 }
 
 #[test]
+fn a_code_that_authorizes_does_so_once_and_leaves_entries_as_they_are() {
+    let mut bench = Bench::founded();
+    let pair = |id, letter| Command::Pair { peer: Box::new(peer(letter, 1)), ticket: Some((id, Fingerprint([5; 32]))) };
+    bench.ticket(1, TicketKind::Pair);
+    bench.ok(pair(1, 'o'));
+    assert!(!bench.state.resolved_settings().replication_enabled);
+    for id in [2, 3] {
+        bench.ticket(id, TicketKind::PairAndAuthorize(Form));
+    }
+    bench.ok(pair(2, 'p'));
+    assert_eq!(bench.state.permit(&cap('p')).unwrap().storage.as_str(), "default");
+    assert!(!bench.state.is_trusted(&cap('p')) && bench.state.permit(&cap('o')).is_err());
+    bench.ok(Command::Deauthorize(name(cap('p').as_str())));
+    bench.ok(pair(2, 'p'));
+    assert_eq!(bench.state.permit(&cap('p')).unwrap_err().code, "unauthorized_primary");
+    bench.ok(Command::Authorize(entry("*.contoso.com", "T")));
+    bench.ok(pair(3, 'q'));
+    assert_eq!(bench.state.permit(&cap('q')).unwrap().trust_group.as_str(), "T");
+}
+
+#[test]
 fn a_member_list_never_goes_back() {
     let mut bench = Bench::founded();
     bench.ok(Command::Pair { peer: Box::new(peer('p', 5)), ticket: None });

@@ -69,10 +69,7 @@ impl State {
                 Purpose::Pair => "make a new one with `landfall peer invite`",
             })
         };
-        let known = self.tickets.get(&id).filter(|ticket| match purpose {
-            Purpose::Join => matches!(ticket.kind, TicketKind::Join { .. }),
-            Purpose::Pair => ticket.kind == TicketKind::Pair,
-        });
+        let known = self.tickets.get(&id).filter(|ticket| ticket.kind.pairs() == (purpose == Purpose::Pair));
         let ticket = known.ok_or_else(|| {
             refuse("unknown_ticket", "this token is unknown: it was used or revoked, or it has expired")
         })?;

@@ -120,6 +120,7 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
         )
         .route("/v1/peers", get(peer_list).post(peer_accept))
         .route("/v1/peers/invite", post(peer_invite))
+        .route("/v1/peers/invite/authorized", post(peer_invite_authorized))
         .route("/v1/peers/{cap}", axum::routing::delete(peer_remove))
         .route("/v1/vms", get(vm_list))
         .route("/v1/vms/{vm}", get(vm_show))
@@ -240,6 +241,7 @@ asked! {
     token_create(Ask<TokenCreate>);
     authorization_add(Ask<Authorization>);
     peer_invite(Ask<PeerInvite>);
+    peer_invite_authorized(Ask<PeerInvite>);
     peer_accept(Ask<PeerAccept>);
     network_map_add(Ask<NetworkMapAdd>);
     network_map_remove(Ask<NetworkMapRemove>);

@@ -52,6 +52,9 @@ pub struct DoctorReport {
     /// The lines that work in another way than over UDP at the listed address. That is no fault.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteInUse>,
+    /// What will be missing after a failover. It does not count towards `level`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub advice: Vec<Finding>,
 }
 
 /// How one node reaches a port of another.

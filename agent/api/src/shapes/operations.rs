@@ -199,6 +199,10 @@ pub trait Operations: Send + Sync + 'static {
     ) -> Result<AuthorizationStatus, Refusal> {
         Err(not_supported())
     }
+    /// Makes a pairing code whose first use also enables replication here and authorizes the cluster that uses it.
+    async fn peer_invite_authorized(&self, _request: PeerInvite) -> Result<PeerInvited, Refusal> {
+        Err(not_supported())
+    }
     /// Starts a VM on the node that has it.
     async fn vm_start(&self, _vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
         Err(not_supported())

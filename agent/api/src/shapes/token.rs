@@ -97,6 +97,8 @@ pub enum TokenKind {
     JoinWitness,
     /// Another cluster, as a peer.
     Pair,
+    /// Another cluster, as a peer that may replicate here.
+    PairAndAuthorize,
 }
 
 /// A row of `token list`: tokens and codes that have not expired.

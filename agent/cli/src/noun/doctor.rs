@@ -33,13 +33,16 @@ pub(crate) async fn run(asked: Doctor, session: &mut Session<'_>) -> Result<(), 
 
 impl ToText for DoctorReport {
     fn text(&self, style: &Style) -> String {
-        let mut routes: Vec<String> = self
+        let mut notes: Vec<String> = self
             .routes
             .iter()
             .map(|line| format!("{} reaches {} {}", line.from, line.to, line.route.phrase()))
             .collect();
-        routes.dedup();
-        findings(self, style) + &routes.iter().map(|line| printable(line) + "\n").collect::<String>()
+        notes.dedup();
+        let advice =
+            self.advice.iter().map(|note| format!("advice: {}; {} ({})", note.message, note.remedy, note.code));
+        notes.extend(advice);
+        findings(self, style) + &notes.iter().map(|line| printable(line) + "\n").collect::<String>()
     }
 }
 

@@ -17,7 +17,9 @@ use crate::style::Style;
 use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined, word};
 use landfall_api::client::route;
+use landfall_api::shapes::authorization::{Authorization, AuthorizationStatus, DEFAULT_TRUST_GROUP};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
+use landfall_api::shapes::settings::{Settings, SettingsSet};
 use landfall_api::shapes::vm::VmStatus;
 
 #[derive(Debug, Subcommand)]
@@ -27,12 +29,20 @@ pub(crate) enum Verb {
         /// How long the code is valid (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         ttl: Option<Duration>,
+        /// The cluster that uses the code may replicate into the storage location `default`, and replication is enabled
+        /// here. Default: off.
+        #[arg(long)]
+        authorize: bool,
     },
     /// Pairs this cluster with the cluster that created the code. Each then knows the other's CA, CAP and addresses.
     Accept {
         /// The code that `landfall peer invite` printed in the other cluster. `-` reads it from standard input, so that
         /// `ps` does not show it.
         code: String,
+        /// The other cluster may replicate into the storage location `default`, and replication is enabled here. VMs need
+        /// that to come home. Default: off.
+        #[arg(long)]
+        authorize: bool,
         #[command(flatten)]
         waiting: Waiting<MINUTE>,
     },
@@ -59,28 +69,27 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
-        Verb::Invite { ttl } => {
-            let request = PeerInvite { ttl_seconds: ttl.map(|ttl| ttl.as_secs()) };
-            let answer = session.ask(Method::POST, "/v1/peers/invite", Some(&request), None, "creating a code").await?;
-            session.print::<PeerInvited>(&answer)?;
-            let expires_at = answer.shape::<PeerInvited>()?.expires_at;
-            session.console().hint(&format!(
-                "The code is valid for one cluster until {expires_at}. Run there: `landfall peer accept CODE`"
-            ));
-            let code = invitation::from_text(Purpose::Pair, &answer.shape::<PeerInvited>()?.code);
-            if code.is_ok_and(|code| !code.outside.0.is_empty()) {
-                session
-                    .console()
-                    .hint("It names outside addresses, so every node of the other site needs version 0.2.0.");
-            }
-            Ok(())
-        }
-        Verb::Accept { code, waiting } => {
+        Verb::Invite { ttl, authorize } => invite(ttl, authorize, session).await,
+        Verb::Accept { code, authorize, waiting } => {
             let wait = waiting.limit();
             let code = session.console().secret(code)?;
             let request = PeerAccept { code, wait_seconds: wait };
             let answer = session.ask(Method::POST, "/v1/peers", Some(&request), wait, "pairing").await?;
-            session.report(&answer, paired)
+            if !authorize {
+                return session.report(&answer, paired);
+            }
+            let PeerStatus { cluster, cap, .. } = answer.shape()?;
+            if let Err(ended) = accept_replicas_of(&cap, session).await {
+                session.console().hint(&format!(
+                    "This cluster is paired with {cluster}, which cannot replicate here yet: run `landfall authorization \
+                     add {cap} --storage NAME` and `landfall settings set replication_enabled=true`."
+                ));
+                return Err(ended);
+            }
+            session.report(&answer, |_: PeerStatus| {
+                Summary::of(format!("This cluster is paired with {cluster} ({cap}), which may replicate here."))
+                    .next(format!("`landfall vm enable VM --to {cap}` protects a VM"))
+            })
         }
         Verb::Connect { cap, address } => {
             let cap = cap.paired_cap("cap", session).await?;
@@ -112,6 +121,38 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             })
         }
     }
+}
+
+async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+    let request = PeerInvite { ttl_seconds: ttl.map(|ttl| ttl.as_secs()) };
+    let (path, flag) =
+        if authorize { ("/v1/peers/invite/authorized", " --authorize") } else { ("/v1/peers/invite", "") };
+    let answer = session.ask(Method::POST, path, Some(&request), None, "creating a code").await?;
+    session.print::<PeerInvited>(&answer)?;
+    let expires_at = answer.shape::<PeerInvited>()?.expires_at;
+    session.console().hint(&format!(
+        "The code is valid for one cluster until {expires_at}. Run there: `landfall peer accept CODE{flag}`"
+    ));
+    let code = invitation::from_text(Purpose::Pair, &answer.shape::<PeerInvited>()?.code);
+    if code.is_ok_and(|code| !code.outside.0.is_empty()) {
+        session.console().hint("It names outside addresses, so every node of the other site needs version 0.2.0.");
+    }
+    Ok(())
+}
+
+/// Enables replication, and gives `cap` an entry unless one covers it. Each step can be repeated, as can the pairing.
+async fn accept_replicas_of(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
+    let entries: Vec<AuthorizationStatus> = session.fetch("/v1/authorizations").await?;
+    let settings: Settings = session.fetch("/v1/settings").await?;
+    let allows_any = settings.settings.get("allowed_from_any_server").is_some_and(|value| *value == true);
+    if !allows_any && !entries.iter().any(|status| status.entry.primary.matches(cap)) {
+        let (storage, trust_group) = ("default".parse()?, DEFAULT_TRUST_GROUP.parse()?);
+        let entry = Authorization { primary: cap.as_str().parse()?, storage, trust_group };
+        session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "authorizing").await?;
+    }
+    let settings = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
+    let request = SettingsSet { settings, ..SettingsSet::default() };
+    session.ask(Method::PATCH, "/v1/settings", Some(&request), None, "enabling replication").await.map(drop)
 }
 
 fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {

@@ -99,13 +99,15 @@ async fn admit(
                 ca_keys: if witness { Vec::new() } else { identity_files.keys(&state.ca.line)? },
             })))
         }
-        (Ask::Pair { peer }, TicketKind::Pair) => {
+        (Ask::Pair { peer }, kind) if kind.pairs() => {
             let key = ca_fingerprint(&peer.ca);
             let cap = peer.list.cap.clone();
             let peer = Box::new(peer.known_at(state.level));
             let command = Command::Pair { peer, ticket: Some((ticket.id, key)) };
             node.proposer.commit(command).await?;
-            node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
+            let authorized = if *kind == TicketKind::Pair { "" } else { ", by a code that lets it replicate here" };
+            node.events
+                .record(Happening::info("peer_paired", format!("paired with {cap}{authorized}")).with("cap", &cap));
             Ok(JoinAnswer::Paired(Box::new(own_record(node)?)))
         }
         _ => Err(Refusal::new(
@@ -128,7 +130,7 @@ pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
 
 /// Makes a ticket and the invitation that carries its secret.
 pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
-    let (random, is_pairing) = (&node.outside.random, kind == TicketKind::Pair);
+    let (random, is_pairing) = (&node.outside.random, kind.pairs());
     let mut secret = [0; 32];
     random.fill(&mut secret);
     let mut id = [0; 8];

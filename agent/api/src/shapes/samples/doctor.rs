@@ -6,6 +6,7 @@ use crate::shapes::doctor::*;
 pub fn doctor_report() -> DoctorReport {
     DoctorReport {
         routes: Vec::new(),
+        advice: Vec::new(),
         node: name("r1"),
         at: at(),
         level: Level::Critical,

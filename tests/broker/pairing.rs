@@ -1,0 +1,36 @@
+//! Pairing that authorizes, and what `doctor` says if the way home is missing.
+
+use serde_json::Value;
+
+use crate::stage::{P_CAP, R_CAP, WORK, enable, primaries, put, replicas, workload};
+
+#[test]
+fn two_commands_set_up_both_ways_and_doctor_names_a_missing_way_home() {
+    let (r, p) = (replicas().node("r1").start(), primaries(&["p1"]).start());
+    let (r1, p1) = (r.first(), p.first());
+    let invited = r1.cli(["peer", "invite", "--authorize"]);
+    let code = invited["code"].as_str().unwrap();
+    assert_eq!(r1.cli(["token", "list"])[0]["kind"], "pair_and_authorize");
+    assert_eq!(r1.cli(["settings", "show"])["settings"]["replication_enabled"], false, "not before the code is used");
+
+    p1.cli(["peer", "accept", code]);
+    put(&workload(WORK), p1);
+    enable(p1, WORK);
+    assert_eq!(r1.cli(["authorization", "list"])[0]["primary"], P_CAP);
+    let doctor = || serde_json::from_str::<Value>(&p1.call(["doctor", "-o", "json"]).stdout).unwrap();
+    let report = doctor();
+    assert_eq!((&report["advice"][0]["code"], &report["advice"][0]["about"]), (&"no_way_home".into(), &R_CAP.into()));
+    assert!(!report["findings"].to_string().contains("no_way_home"), "the exit code stays: {report}");
+    let text = p1.call(["doctor", "-o", "table"]);
+    assert!(text.stdout.contains("could not come home"), "{text}");
+
+    p1.cli(["peer", "accept", code, "--authorize"]);
+    assert_eq!(doctor()["advice"], Value::Null);
+    p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
+    r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
+
+    // A second run leaves an entry as an operator has changed it.
+    p1.cli(["authorization", "add", R_CAP, "--trusted"]);
+    p1.cli(["peer", "accept", code, "--authorize"]);
+    assert_eq!(p1.cli(["authorization", "list"])[0]["trusted"], true);
+}
