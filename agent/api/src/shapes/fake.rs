@@ -164,6 +164,10 @@ impl Operations for Fake {
         let invited = PeerInvited { code: "lfp1.secret".to_owned(), expires_at: samples::at() };
         self.called("peer_invite", request, invited)
     }
+    async fn peer_invite_authorized(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
+        let invited = PeerInvited { code: "lfp1.secret".to_owned(), expires_at: samples::at() };
+        self.called("peer_invite_authorized", request, invited)
+    }
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
         self.called("peer_accept", request, samples::peer_status())
     }
