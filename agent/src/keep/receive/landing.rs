@@ -98,7 +98,7 @@ impl Receiver {
                 Ok(None)
             }
             DataRequest::Begin(set) => {
-                self.check(admitted)?;
+                self.check(admitted, true)?;
                 let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
                 let set = ChangeSet { stays, ..set };
                 match store.begin(epochs, &set)? {
@@ -123,11 +123,15 @@ impl Receiver {
                 Ok(None)
             }
             DataRequest::End { extents } => {
+                // The last moment for a pause: a set that is staged whole bars moves and copies until it is applied.
+                if let Some(refusal) = super::barred::stopped(&self.replica(admitted)?) {
+                    return Err(refusal);
+                }
                 let begun = Instant::now();
                 passing.end(extents);
                 store.finish(epochs, extents)?;
                 let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
-                let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted))?;
+                let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted, false))?;
                 meter.restart(0);
                 let confirmed = handle.block_on(self.confirmed.ensure(&self.node));
                 Ok(Some(DataAnswer::Acknowledged { point, confirmed }))

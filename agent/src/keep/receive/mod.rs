@@ -330,13 +330,15 @@ impl Receiver {
     }
 
     /// Whether this node still receives the replica at the session's assignment, and the sender is still allowed.
-    fn check(&self, admitted: &Admitted) -> Result<(), Refusal> {
+    /// Only if `heeds_pause` does a pause count.
+    fn check(&self, admitted: &Admitted, heeds_pause: bool) -> Result<(), Refusal> {
         if let Some(refusal) = peers::outdated(&self.node, &admitted.primary) {
             return Err(refusal);
         }
         let state = self.node.state();
         let replica = assignment::replica_sent_by(&state, &admitted.primary, admitted.vm)?;
-        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.node)) {
+        let stop = stopped(replica).filter(|_| heeds_pause || replica.stopped.is_some());
+        if let Some(refusal) = stop.or_else(|| failed_over(&state, replica, &self.node)) {
             return Err(refusal);
         }
         if assignment::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
