@@ -39,10 +39,10 @@ impl ToText for DoctorReport {
             .map(|line| format!("{} reaches {} {}", line.from, line.to, line.route.phrase()))
             .collect();
         notes.dedup();
-        let advice =
-            self.advice.iter().map(|note| format!("advice: {}; {} ({})", note.message, note.remedy, note.code));
-        notes.extend(advice);
-        findings(self, style) + &notes.iter().map(|line| printable(line) + "\n").collect::<String>()
+        // At night, what is broken comes alone.
+        let advice = self.advice.iter().filter(|_| !style.is_brief() || self.level != Level::Critical);
+        notes.extend(advice.map(|note| format!("advice: {}; {} ({})", note.message, note.remedy, note.code)));
+        findings(self, style) + &notes.iter().map(|note| style.paragraph("", &printable(note))).collect::<String>()
     }
 }
 
