@@ -42,7 +42,8 @@ impl Intruder {
         let cap = theirs.cap.clone();
         let key = Arc::new(papers.key(outside.random.as_ref()).unwrap());
         let identity = Identity::member(key, &enrolment.certificate, &enrolment.line.first).unwrap();
-        let trust = Trust::new(TrustView { own: Some(own), peers: vec![theirs] });
+        let peers = if own.cap == cap { Vec::new() } else { vec![theirs] };
+        let trust = Trust::new(TrustView { own: Some(own), peers });
         let bind = |role| {
             let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
             Endpoint::bind(&outside, role, any, trust.clone(), identity.clone()).unwrap()
