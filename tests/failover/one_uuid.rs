@@ -32,6 +32,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     }
     goes_on(r1);
     assert!(records_of_point(&r, *points(r1).unwrap().last().unwrap()) > 0, "the first one's disks are restored");
+    goes_on(r1);
 
     // It has moved: what the remedy says helps, and the points that stay are those that were there.
     let takes_over =
@@ -42,7 +43,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     r1.cli(["vm", "pause", WORK]);
     let failure = takes_over(&[]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
-    // A change set that had begun still becomes a point.
+    // A change set that had arrived whole still becomes a point.
     eventually(LONG, "the sender to meet the pause", || p1.cli(["vm", "show", WORK])["state"] == "suspended");
     let kept = points(r1).unwrap();
     let last = *kept.last().unwrap();

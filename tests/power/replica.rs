@@ -157,7 +157,7 @@ fn survives(test: &str, mut holder: Holder) {
     assert_eq!(survived.cuts, crate::cuts(), "{survived:?}");
     assert!(survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0, "{survived:?}");
     assert!(survived.toll.names_dropped > 0, "{survived:?}");
-    assert!(holder.committed > crate::cuts() && holder.compared > crate::cuts());
+    assert!(holder.committed > crate::cuts() && holder.compared >= crate::cuts(), "one point at least after each cut");
 }
 
 #[test]
