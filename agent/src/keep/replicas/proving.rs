@@ -201,7 +201,7 @@ impl<T: Elapsing> Paced<T> {
         if self.looked.is_some_and(|looked| read < looked + PACE_BYTES) {
             return Ok(());
         }
-        self.looked = Some(read);
+        self.looked = Some(read - read % PACE_BYTES);
         loop {
             match wanted() {
                 Wanted::Never => {
