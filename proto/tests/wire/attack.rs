@@ -299,7 +299,7 @@ async fn bad_frames_cost_the_connection_and_nothing_else() {
     let target = r1.target(&r.cap, Alpn::Broker);
     let frames: [(&[u8], &str); 5] = [
         (&[0xff, 0xff, 0xff, 0xff], "a frame of 4294967295 bytes is longer than the "),
-        (&[0, 1, 0, 1, 0], "a frame of 65537 bytes is longer than the 65536 allowed here"),
+        (&[0, 1, 0x40, 1, 0], "a frame of 81921 bytes is longer than the 81920 allowed here"),
         (&[0, 0, 0, 0], "the message is empty"),
         (&[0, 0, 0, 3, 9, 1, b'x'], "the message has level 9, this agent reads up to "),
         (&[0, 0, 0, 10, 1, 253, 0, 0, 0, 0, 0, 0, 1, 0], "the message is malformed: "),
