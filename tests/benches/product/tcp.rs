@@ -26,10 +26,10 @@ pub fn rows() -> Vec<Row> {
 
 /// MiB a second of a first copy between two clusters of their own.
 fn copied(over_tcp: bool, source: &Image) -> f64 {
-    let silent = UdpSocket::bind("127.0.0.1:0").expect("a free UDP port");
+    let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a free UDP port"));
     let (mut r1, mut p1) = (NodeSpec::new("r1"), primaries("p1", 1000));
     // Both announce a data port that never answers: else one would be called back over UDP.
-    for spec in [&mut r1, &mut p1].into_iter().filter(|_| over_tcp) {
+    for (spec, silent) in [&mut r1, &mut p1].into_iter().zip(&silent).filter(|_| over_tcp) {
         let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
         for (key, address) in [("tcp_listen", free), ("data_advertise", silent.local_addr())] {
             spec.config.insert(key.to_owned(), address.expect("a free port").to_string().into());
