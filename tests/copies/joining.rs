@@ -11,7 +11,7 @@ use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, rep
 const LEASE_MS: i64 = 6000;
 
 /// So much of the copy goes over before it stands still: most of it, so that the rest is through while the holder counts.
-const MOST_BYTES: usize = 32 << 20;
+const MOST_BYTES: usize = 35 << 20;
 
 /// What the node that copies writes to its log where its session breaks off and it has everything.
 const WAITS: &str = "waits for what its holder commits";

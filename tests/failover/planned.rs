@@ -108,7 +108,10 @@ fn replicated_behind_a_relay() -> (Cluster, Cluster, Relay) {
     relay.lead_to(r.first());
     r.start_agents();
     r.form();
-    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).start();
+    // A call back through the connection of r1 would go round the relay.
+    let mut p1 = quick("p1");
+    p1.config["testing"].as_table_mut().unwrap().insert("never_call_back".to_owned(), true.into());
+    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
     workload("").create_in(&p.first().vm_path()).unwrap();
