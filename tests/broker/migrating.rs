@@ -86,8 +86,10 @@ fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     let copy = put(&workload(WORK), rival);
     let shown = eventually(LONG, "the conflict to be seen", || {
         let shown = sender.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["health"] == "critical" { Ok(shown) } else { Err(shown.to_string()) }
+        // Not by its health: that is critical a moment earlier, in an answer that began before the commit.
+        if shown["rivals"] != Value::Array(Vec::new()) { Ok(shown) } else { Err(shown.to_string()) }
     });
+    assert_eq!(shown["health"], "critical");
     assert_eq!(shown["rivals"], Value::from(vec![rival.name()]));
     assert!(text(&shown["primary_host"]).starts_with(sender.name()), "{shown}");
     assert!(shown["health_reasons"][0].as_str().unwrap().contains("more than one node"), "{shown}");

@@ -96,7 +96,14 @@ fn any_agent_may_be_killed_while_a_replica_moves() {
             }
             moving.join().unwrap();
         });
-        assert_eq!(holder(r.first(), WORK), to, "turn {turn}");
+        assert_eq!(holder(r.node(third), WORK), to, "turn {turn}");
+        // A restarted agent answers from an older state until it has caught up.
+        for node in r.nodes() {
+            eventually(LONG, &format!("{} to know the holder", node.name()), || {
+                let at = node.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
+                if at["node"] == to { Ok(()) } else { Err(at.to_string()) }
+            });
+        }
         let next = goes_on(r.first(), WORK);
         assert!(next > listed, "turn {turn}: what was acknowledged is listed");
         listed = next;
