@@ -77,6 +77,7 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
     tokio::spawn(systemd::report(operations.clone()));
     tokio::spawn(operations::watch_peers(agent.clone()));
     tokio::spawn(operations::stay_reachable(agent.clone()));
+    tokio::spawn(operations::record_findings(agent.clone()));
     if let Some(address) = metrics {
         tokio::spawn(serve_metrics(address, operations.clone()));
     }

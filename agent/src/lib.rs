@@ -24,6 +24,8 @@ pub mod failover;
 #[doc(hidden)]
 pub mod gossip;
 #[doc(hidden)]
+pub mod jobs;
+#[doc(hidden)]
 pub mod keep;
 #[doc(hidden)]
 pub mod member;

@@ -224,6 +224,7 @@ impl Membership {
         membership.hold_replicas(&node, replicas, receiver);
         membership.act(&node, senders.run());
         membership.act(&node, failover.run());
+        membership.act(&node, crate::jobs::run(membership.control.clone()));
         membership.listen(&node, &services);
         Ok(membership)
     }

@@ -132,6 +132,7 @@ verbs! {
     Files Control OWN "list the files of a VM";
     Stored Control OWN "list the files of replicas";
     Power Control OWN "start or stop a VM";
+    Job Control OWN "ask about its part in a site run";
     Renew Control OWN "renew its certificate";
     RotateCa Control OWN "have the CA rotated";
     KeepCa Control HOSTS "hand over a CA's key, as the owner";
@@ -151,6 +152,7 @@ verbs! {
     GiveUp Control SIDES "have a VM given up";
     Rights Control SIDES "ask where the right to run is";
 
+    Site Control PEERS "send a plan, or take part in a site run";
     AskReady Broker PEERS "ask whether it may replicate";
     Place Broker PEERS "have a replica placed";
     Locate Broker PEERS "ask where a replica is";
@@ -212,6 +214,8 @@ impl Verb {
             ControlRequest::Files(..) | ControlRequest::Index(..) => Self::Files,
             ControlRequest::Stored(..) => Self::Stored,
             ControlRequest::Power(..) => Self::Power,
+            ControlRequest::Site(..) => Self::Site,
+            ControlRequest::Job(..) => Self::Job,
         }
     }
 

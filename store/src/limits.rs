@@ -96,3 +96,9 @@ pub const SLED_CACHE: u64 = 16 << 20;
 pub const FILE_BYTES: u64 = 1 << 20;
 /// Files that a listing returns.
 pub const FILES_LISTED: usize = 4096;
+
+/// Site runs that are remembered: four years of weekly drills.
+pub const SITE_RUNS: usize = 200;
+
+/// Arrival times that are remembered of a replica beside its kept points: one an hour for two days.
+pub const ARRIVALS: usize = 48;

@@ -5,12 +5,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, eventually};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
+use crate::fate::Fate;
 use crate::stage::{
     LONG, R_CAP, WORK, at_step, authorize, goes_on, guest_range, guests, insist, is, points, replicated, run_images,
     status,
@@ -21,25 +19,6 @@ const ROUNDS: u64 = 2;
 const ROUNDS_LONG: u64 = 100;
 /// The VM's disks, as files.
 const DISKS: [&str; 2] = ["vda.raw", "vdb.raw"];
-
-/// Who is killed, and when.
-struct Fate {
-    random: StdRng,
-    kills: usize,
-}
-
-impl Fate {
-    /// Kills an agent or two within the next moments, and starts them again.
-    fn strike(&mut self, nodes: &[&Node]) {
-        for _ in 0..self.random.random_range(0..=2) {
-            // Not a wait for something to happen, but where in it the kill falls.
-            std::thread::sleep(Duration::from_millis(self.random.random_range(0..1_500)));
-            let node = nodes[self.random.random_range(0..nodes.len())];
-            node.restart_agent();
-            self.kills += 1;
-        }
-    }
-}
 
 /// The disks of a VM that is off are byte for byte those of the newest point on `to`.
 fn same(to: &Node, images: &Path, export: &Path) {
@@ -79,11 +58,7 @@ fn images(node: &Node, folder: &Path) -> std::path::PathBuf {
 
 #[test]
 fn the_whole_cycle_survives_kills_at_random_moments_and_loses_no_byte() {
-    let seed = std::env::var("LANDFALL_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| {
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
-    });
-    println!("LANDFALL_SEED={seed}");
-    let mut fate = Fate { random: StdRng::seed_from_u64(seed), kills: 0 };
+    let mut fate = Fate::seeded();
     let (r, p, folder) = replicated(&["r1"]);
     authorize(p.first(), R_CAP);
     for round in 0..landfall_kit::rounds(ROUNDS, ROUNDS_LONG) {

@@ -37,7 +37,7 @@ const LAYERS: [(&str, &[&str]); 8] = [
 ];
 
 /// The folders and files of `agent/src`. Each imports only those after it.
-const AGENT_ORDER: [&str; 17] = [
+const AGENT_ORDER: [&str; 18] = [
     "daemon",
     "systemd",
     "in_process",
@@ -46,6 +46,7 @@ const AGENT_ORDER: [&str; 17] = [
     "seams",
     "member",
     "serve",
+    "jobs",
     "vms",
     "failover",
     "send",

@@ -14,6 +14,8 @@ use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
 use crate::shapes::node::NodeState;
+use crate::shapes::run::RunState;
+use crate::shapes::site::{SitePeer, SiteStatus};
 use crate::shapes::vm::{Health, VmRole, VmStatus};
 use crate::shapes::{Operations, Utc};
 
@@ -32,6 +34,9 @@ pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Res
     text.one("cluster_quorate", "Whether this node is in a cluster with a majority.", Some(quorate.into()));
     if let Some(cluster) = cluster {
         text.cluster(&cluster, operations.as_ref()).await;
+        if let Ok(site) = async { operations.site()?.site_status().await }.await {
+            text.site(&site);
+        }
         text.vms(&operations.vm_list().await.unwrap_or_default());
     }
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
@@ -40,7 +45,7 @@ pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Res
 /// A series of each VM: its name, its help, and its value where there is one.
 type OfVm = (&'static str, &'static str, fn(&VmStatus) -> Option<f64>);
 
-const OF_VMS: [OfVm; 12] = [
+const OF_VMS: [OfVm; 13] = [
     ("vm_health", "0 normal, 1 warning, 2 critical.", |vm| {
         [Health::Normal, Health::Warning, Health::Critical].iter().position(|one| *one == vm.health).map(|at| at as f64)
     }),
@@ -58,6 +63,7 @@ const OF_VMS: [OfVm; 12] = [
     ("vm_frozen_seconds_total", "For how long the guest was frozen.", |vm| Some(vm.totals?.frozen_micros as f64 / 1e6)),
     ("vm_pending_bytes", "The change set that is not acknowledged yet.", |vm| Some(vm.totals?.pending_bytes as f64)),
     ("vm_tested_timestamp_seconds", "The last test failover.", |vm| vm.last_tested_at.map(seconds)),
+    ("vm_proven_timestamp_seconds", "When it last booted in a drill.", |vm| vm.proven_at.map(seconds)),
     ("vm_verified_timestamp_seconds", "When a point was last read back.", |vm| vm.last_verified_at.map(seconds)),
 ];
 
@@ -98,6 +104,27 @@ impl Text {
         let peers = operations.peer_list().await.unwrap_or_default().into_iter();
         let peers = peers.map(|peer| (labels([("peer", &peer.cap)]), peer.silent_since.is_some().into()));
         self.family("peer_silent", "Whether no node of a paired cluster answers.", peers);
+    }
+
+    fn site(&mut self, site: &SiteStatus) {
+        let unprotected = site.unprotected.iter().filter(|vm| !vm.is_exempt).count();
+        self.one(
+            "vms_unprotected",
+            "VMs of this site without a replica that are not exempt.",
+            Some(unprotected as f64),
+        );
+        let each = |value: fn(&SitePeer) -> Option<f64>| {
+            site.peers.iter().filter_map(move |peer| Some((labels([("peer", &peer.cap)]), value(peer)?)))
+        };
+        let failed = each(|peer| {
+            let failed = peer.drill.as_ref().is_some_and(|drill| drill.state == RunState::Failed);
+            (peer.received > 0).then(|| failed.into())
+        });
+        self.family("drill_failed", "Whether the last drill of a peer's VMs has failed.", failed);
+        let overdue = each(|peer| (peer.received > 0).then(|| peer.drill_overdue_since.is_some().into()));
+        self.family("drill_overdue", "Whether a scheduled drill has not run.", overdue);
+        let recovery = each(|peer| Some(peer.drill.as_ref()?.recovery_seconds? as f64));
+        self.family("drill_recovery_seconds", "How long the last drill took until its VMs were ready.", recovery);
     }
 
     fn vms(&mut self, vms: &[VmStatus]) {

@@ -55,6 +55,11 @@ pub(super) struct NodeFile {
 pub(super) enum Command {
     /// Shows in a few lines how this site, its peers and its VMs are, and what to do now.
     Status,
+    /// All VMs at once: protect them, drill, fail over and come home.
+    Site {
+        #[command(subcommand)]
+        verb: noun::site::Verb,
+    },
     /// Virtual machines and their replication.
     Vm {
         #[command(subcommand)]

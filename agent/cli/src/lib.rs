@@ -14,6 +14,7 @@ mod command;
 mod console;
 pub mod demo;
 mod hooks;
+mod moment;
 mod noun;
 mod peer_name;
 mod session;
@@ -112,6 +113,7 @@ async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
         Command::Settings { verb } => noun::settings::run(verb, session).await,
         Command::Authorization { verb } => noun::authorization::run(verb, session).await,
         Command::Peer { verb } => noun::peer::run(verb, session).await,
+        Command::Site { verb } => noun::site::run(verb, session).await,
         Command::Vm { verb } => noun::vm::run(verb, session).await,
         Command::Point { verb } => noun::point::run(verb, session).await,
         Command::Storage { verb } => noun::storage::run(verb, session).await,

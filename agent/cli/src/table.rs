@@ -29,6 +29,11 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).into());
     }
 
+    /// Takes the last column out.
+    pub(super) fn drop_last_column(&mut self) {
+        self.rows.iter_mut().for_each(|row| drop(row.pop()));
+    }
+
     /// The table as text: columns two spaces apart. If it is too wide, spare columns are dropped, and then the widest ones
     /// move below their rows.
     pub(super) fn text(&self, style: &Style) -> String {

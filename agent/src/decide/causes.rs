@@ -3,9 +3,11 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::model::Replica;
 use landfall_store::state::State;
 
 use super::health::{POINT_LATE, SENDER_SILENT};
+use super::site::RUNS_SINCE;
 
 /// No node of the cluster that runs a VM answers the cluster of its replica.
 pub const PRIMARY_SILENT: &str = "primary_silent";
@@ -13,13 +15,18 @@ pub const PRIMARY_SILENT: &str = "primary_silent";
 pub const PEER_SILENT: &str = "peer_silent";
 
 /// The finding about a silent peer.
-pub fn silent_peer(cap: &Fqdn, since: UnixMillis) -> Finding {
+pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
+    let mut remedy = "find out whether that site is down, or only the line to it: then its VMs still run".to_owned();
+    let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
+    if state.level >= RUNS_SINCE && state.replicas.values().any(waits) {
+        remedy += &format!(". If it is down, `landfall site failover {cap}` starts them all here");
+    }
     Finding {
         level: Level::Critical,
         code: PEER_SILENT.to_owned(),
         about: cap.to_string(),
         message: format!("none of its nodes has answered since {}", Utc(since)),
-        remedy: "find out whether that site is down, or only the line to it: then its VMs still run".to_owned(),
+        remedy,
     }
 }
 
@@ -40,7 +47,12 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         _ => false,
     };
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
-    causes.sort_by_key(|finding| !matches!(finding.code.as_str(), PRIMARY_SILENT | SENDER_SILENT));
+    causes.sort_by_key(|finding| match finding.code.as_str() {
+        // Its one command serves all those VMs.
+        PEER_SILENT if orphans.len() > 1 => 0,
+        PRIMARY_SILENT | SENDER_SILENT => 1,
+        _ => 2,
+    });
     causes
 }
 

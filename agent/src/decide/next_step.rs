@@ -1,4 +1,4 @@
-//! What comes next for a VM, and at which site: the only place that decides it. docs/failover.md has the same order.
+//! What comes next for a VM, and at which site: the only place that decides it. docs/failover-one-vm.md has the same order.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};

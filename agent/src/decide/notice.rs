@@ -10,7 +10,13 @@ use landfall_proto::model::notified::Notified;
 use super::causes::PRIMARY_SILENT;
 
 /// The warnings that are worth a notice; everything critical is.
-const WARNINGS: [&str; 9] = [
+const WARNINGS: [&str; 15] = [
+    "vm_unprotected",
+    "site_too_small",
+    "drill_failed",
+    "drill_overdue",
+    "run_given_up",
+    "replication_ended",
     "point_late",
     "disk_left_out",
     "no_application_point",

@@ -6,7 +6,7 @@
 //! that carries out an owner's order checks again that it still comes from the owner.
 
 use landfall_proto::id::{MemberId, Term, VmId};
-use landfall_proto::model::{Command, Member};
+use landfall_proto::model::{Command, Member, SiteChange};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -56,6 +56,12 @@ pub fn speaker(command: &Command) -> Speaker {
         Command::Leave { vm, member, .. } => Speaker::ReceiverOr(*vm, *member),
         Command::Reshape(vm) => Speaker::Sender(vm.id),
         Command::RecordFormats { vm, .. } => Speaker::Sender(*vm),
+        Command::Site(_, change) => match **change {
+            SiteChange::Advance { .. } | SiteChange::Release(_) | SiteChange::End(_) => Speaker::Owner,
+            SiteChange::Profile(vm, _) => Speaker::Sender(vm),
+            SiteChange::Arrived { vm, .. } => Speaker::Receiver(vm),
+            _ => Speaker::Anyone,
+        },
         Command::Probe
         | Command::AddTicket(_)
         | Command::RevokeTicket(_)

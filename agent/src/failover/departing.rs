@@ -113,6 +113,19 @@ impl Failover {
                 .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover"));
         };
         let Some(point) = point else { return Ok(()) };
+        if self.node.state().site.holds_release(vm) {
+            self.step(vm, Step::Held, None);
+            self.fault(vm, None);
+            let mut states = self.node.consensus.watch_state();
+            drop(
+                states
+                    .wait_for(|state| !state.site.holds_release(vm) || state.vm(vm).departure != Some(departure))
+                    .await,
+            );
+        }
+        if self.node.state().vm(vm).departure != Some(departure) {
+            return Ok(());
+        }
         if self.stopped(vm).await?.run != stopped.run {
             let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
             return Err(Refusal::new(Class::Failed, "disks_changed", message).field("vm"));

@@ -84,6 +84,7 @@ impl Failover {
     }
 
     async fn make_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
+        self.finish_home(run, &folder).await?;
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {

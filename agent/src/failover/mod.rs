@@ -5,6 +5,8 @@
 //!
 //! - `runs`: the holder makes images, registers a VM and starts it, or stops it and discards them;
 //! - `images`: what a run begins with, made of a point that is whole;
+//! - `homecoming`: the VM's own images instead, if it comes home with its site;
+//! - `test_network`: what connects the tests of a drill;
 //! - `old_tests`: every node ends what is left of tests that nobody wants any more;
 //! - `network`, `seed_image`: what its adapters have, and how the guest gets it;
 //! - `given_up`: a node that was given up stops what it still runs;
@@ -43,6 +45,7 @@ pub mod branches;
 mod departing;
 pub(crate) mod divergence;
 mod given_up;
+mod homecoming;
 mod images;
 mod kept;
 mod locks;
@@ -56,12 +59,14 @@ pub mod rights;
 mod runs;
 mod seed_image;
 mod terms;
+mod test_network;
 pub mod there;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use returning::last_written;
 pub(crate) use reversing::ask_to_keep;
 pub use runs::test_vm;
 
@@ -98,13 +103,17 @@ pub struct Failover {
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
     locks: locks::Locks,
     telling: divergence::Telling,
+    homecomings: homecoming::Homecomings,
+    /// The test networks of drills.
+    pub test_networks: test_network::TestNetworks,
 }
 
 impl Failover {
     /// Nothing is done yet; [`Failover::run`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         let (busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default());
-        Self { node, replicas, senders, busy, settled, kept, locks: locks::Locks::default(), telling: Arc::default() }
+        let (locks, telling, homecomings, test_networks) = Default::default();
+        Self { node, replicas, senders, busy, settled, kept, locks, telling, homecomings, test_networks }
     }
 
     /// Does what is to be done, until the task is dropped.
@@ -136,6 +145,8 @@ impl Failover {
             self.reconcile_departures(&now);
             self.reconcile_reversals(&now);
             self.reconcile_returns(&now);
+            self.reconcile_homecomings(&now);
+            self.test_networks.retain(&now);
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
             self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover());

@@ -27,6 +27,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::local::Local;
 use landfall_replica::folder::{Epochs, ReplicaStore};
 use landfall_replica::image::{FileStamp, Readable, Source};
+use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
@@ -68,8 +69,13 @@ impl Failover {
             ));
         }
         self.share_definition(vm).await?;
+        let is_in_run = self.node.state().site.run_of(vm).is_some();
         let guard = blocking(move || {
             guard.reconcile_taken(back.id)?;
+            // Before a newer point pushes it out: the run will overwrite the images.
+            if let Some(mut old) = guard.old_images(back.id).filter(|_| is_in_run) {
+                guard.hold_old_point(&mut old)?;
+            }
             Ok(guard)
         })
         .await?;
@@ -115,6 +121,12 @@ impl Failover {
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
+        let (is_home, folder) =
+            (state.homes.contains(&replica.vm.id), self.replicas.folder(&replica.storage, replica.vm.id)?);
+        // What lies in the replica's folder was made by a failover, and goes with it.
+        let is_own =
+            |image: &&Image| is_home && is_disk_of_guest(image.target.as_str()) && !image.path.starts_with(&folder);
+        let own: Vec<Image> = images.iter().filter(is_own).cloned().collect();
         blocking(move || {
             // These disks lack all that the VM has written since it left, and the point's time must say so.
             let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
@@ -129,6 +141,9 @@ impl Failover {
             // A branch is another content than the point of that number.
             let sequence = back.point.sequence.saturating_add(u64::from(back.branch));
             store.take_in(&epochs, &local, (sequence, taken_at), clock.as_ref())?;
+            if let Some(taken) = store.manifest().newest().filter(|_| !own.is_empty()) {
+                store.record_old_images(back.id, back.branch, taken.sequence, &own)?;
+            }
             store.record_taken(back.id, back.branch)?;
             Ok(store)
         })
@@ -148,8 +163,10 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
     if found.is_empty() { replica.vm.disks.clone() } else { found }
 }
 
-/// When the last of those `images` that are files was written. Blocks.
-fn last_written(images: &[Image]) -> Option<UnixMillis> {
-    let nanos = images.iter().filter_map(|image| Some(FileStamp::of(&image.path).ok()??.mtime_nanos)).max()?;
+/// When the guest last wrote one of those `images` that are files. Blocks.
+pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
+    // Landfall writes the others itself, also while the VM is off.
+    let own = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+    let nanos = own.filter_map(|image| Some(FileStamp::of(&image.path).ok()??.mtime_nanos)).max()?;
     u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
 }

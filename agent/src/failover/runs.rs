@@ -16,6 +16,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::Start;
 use tokio::time::timeout;
 
 use super::{Failover, SERVICE_DEADLINE, network};
@@ -23,7 +24,8 @@ use crate::decide::failover::command;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
-use landfall_vm::service::{Registration, Run, RunImage, VmService, VmState};
+use landfall_vm::libvirt::replicas::launching::is_libvirt;
+use landfall_vm::service::{Registration, Run, RunImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
@@ -82,7 +84,7 @@ impl Failover {
             let Some(replica) = vm.replica.cloned() else { continue };
             if let Some(&TestRun { id, point, .. }) = vm.test.filter(|test| test.node == self.node.me) {
                 wanted.push(Wanted {
-                    replica: replica.clone(),
+                    replica: state.replica_as_of(&replica, point.sequence),
                     id,
                     point,
                     test: true,
@@ -94,6 +96,7 @@ impl Failover {
             let (id, point, verifies) = (promotion.id, promotion.point, promotion.kind == FailoverKind::Unplanned);
             let completed =
                 promotion.state == PromotionState::Completed && !self.replicas.is_verifying(vm.id, point.sequence);
+            let replica = state.replica_as_of(&replica, point.sequence);
             let run = Wanted { replica, id, point, test: false, completed, verifies };
             if promotion.state.is_over() {
                 let keep = promotion.state == PromotionState::Abandoning;
@@ -133,7 +136,8 @@ impl Failover {
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);
         let folder = self.prepare_images(&run, &store).await?;
-        let all_raw = run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
+        let own = folder.own_disks()?.unwrap_or_default().disks;
+        let all_raw = own.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
         if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
@@ -164,12 +168,18 @@ impl Failover {
             self.set_lock(vm, false).await?;
         }
         self.step(vm, Step::Starting, Some(run.vm()));
-        self.start(&run, &folder).await?;
+        // Its images are ready, so that it starts as soon as its order comes.
+        let mut states = self.node.consensus.watch_state();
+        drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.stands(state)).await);
+        if !run.stands(&self.node.state()) {
+            return Ok(());
+        }
+        self.start(&run, &folder, own).await?;
         self.settled.lock().insert((id, completed));
         Ok(())
     }
 
-    async fn start(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
+    async fn start(&self, run: &Wanted, folder: &RunFolder, own: Vec<DiskTarget>) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // A disk that was added after the point is not in it.
         let absent: Vec<DiskTarget> =
@@ -179,6 +189,7 @@ impl Failover {
         let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
             .disks
             .iter()
+            .filter(|disk| !own.contains(&disk.target))
             .map(|disk| (disk.target.clone(), folder.image(&disk.target, run.is_raw(&disk.target))))
             .collect();
         let command = command(launch, &images);
@@ -192,8 +203,18 @@ impl Failover {
         let network = blocking(move || network::decide(&state, &replica, id, &at)).await?;
         let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
         let run_as = Some(Run { test: run.test, command, images, seed: network.seed });
-        self.register(run, spec, run_as).await?;
+        let mut terms = self.terms(&run.replica).await?;
+        terms.own_disks = own;
+        if is_libvirt(&launch.command) {
+            terms.cables = self.test_networks.plug(&self.node, vm.id, run.id, &folder.switch_ports()).await?;
+        }
+        self.register(run, spec, run_as, &terms).await?;
         let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();
+        if self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
+            // Stopping it tells the service that it is not to be started when it becomes this node's own.
+            self.stop(service.as_ref(), run.vm()).await?;
+            folder.record_start(boot.trim())?;
+        }
         if startable && folder.started_in().as_deref() != Some(boot.trim()) {
             let started = timeout(SERVICE_DEADLINE, service.start(run.vm())).await;
             started.unwrap_or_else(|_| Err(silent("start a VM")))?;
@@ -208,7 +229,7 @@ impl Failover {
         Ok(())
     }
 
-    async fn register(&self, run: &Wanted, vm: VmSpec, run_as: Option<Run>) -> Result<(), Refusal> {
+    async fn register(&self, run: &Wanted, vm: VmSpec, run_as: Option<Run>, terms: &Terms) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let registration = Registration {
             vm,
@@ -217,8 +238,7 @@ impl Failover {
             folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
             run: run_as,
         };
-        let terms = self.terms(&run.replica).await?;
-        let registered = timeout(SERVICE_DEADLINE, service.register_with(&registration, &terms)).await;
+        let registered = timeout(SERVICE_DEADLINE, service.register_with(&registration, terms)).await;
         registered.unwrap_or_else(|_| Err(silent("register a VM")))
     }
 
@@ -229,7 +249,7 @@ impl Failover {
         self.step(vm, Step::Stopping, Some(vm));
         let service = self.node.vms.service()?;
         self.stop(service.as_ref(), vm).await?;
-        self.register(run, run.replica.vm.clone(), None).await?;
+        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
         let store = self.replicas.store(&run.replica).await?;
         let (id, mut guard) = (run.id, store.lock_owned().await);
         blocking(move || if keep { guard.retain_branch(id) } else { guard.end_run(id) }).await?;

@@ -17,6 +17,7 @@ impl Failover {
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
         terms.trusted = state.is_trusted(&replica.primary);
+        terms.left_by = state.lineage(replica.vm.id).map(|id| id.to_string());
         terms.networks = state.allowance(&replica.primary).networks;
         if let Some(definition) = own.as_ref().or(state.home_definition(replica.vm.id)) {
             terms.retired = Some(definition.xml.clone());

@@ -4,6 +4,7 @@ use landfall_proto::id::{MemberId, Position, Revision, StorageName};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
+use crate::decide::capacity::Offer;
 use crate::decide::flapping::Quarantined;
 use crate::decide::rollback::Loss;
 use crate::decide::twins::Twin;
@@ -47,6 +48,9 @@ pub struct Facts {
     /// The members that it holds in quarantine, while it owns the CAP.
     #[serde(default)]
     pub quarantined: Vec<Quarantined>,
+    /// What it has for the VMs of other sites.
+    #[serde(default)]
+    pub offer: Option<Offer>,
 }
 
 /// What a node says of the CAP's own address.

@@ -224,12 +224,22 @@ pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: 
     }
 }
 
-/// How long a peer's node is waited for alone before the next one is asked as well.
-const PEER_PATIENCE_EACH: Duration = Duration::from_millis(500);
+/// A peer's node is waited for alone for one such part of its deadline; then the next one is asked as well.
+const PEER_PATIENCE_PARTS: u32 = 6;
 
 /// The first answer from a peer's nodes; the CAP's own address is asked last. If a node is silent, the next one is
 /// asked as well. A request may thus reach two nodes, and both commit it as the same request.
 pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
+    first_answer_within(node, peer, question, PEER_DEADLINE).await
+}
+
+/// As [`first_answer`], for a question that takes a node up to `deadline`.
+pub async fn first_answer_within<A>(
+    node: &Node,
+    peer: &Peer,
+    question: &Question<A>,
+    deadline: Duration,
+) -> Result<Reply<A>, Refusal> {
     let unreachable = |why: String| Refusal::new(Class::Unreachable, "peer_unreachable", why);
     let own = peer.list.cap_addresses.iter();
     let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
@@ -237,10 +247,10 @@ pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -
     // A node with an open connection has answered lately.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let asks = targets.into_iter().chain(own).map(|target| async move {
-        let answer = question.ask(&node.calls, &target, reach::allowing(node, &target, PEER_DEADLINE)).await;
+        let answer = question.ask(&node.calls, &target, reach::allowing(node, &target, deadline)).await;
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
-    let answer = first_of(asks, PEER_PATIENCE_EACH).await;
+    let answer = first_of(asks, deadline / PEER_PATIENCE_PARTS).await;
     answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("{} has no member", peer.list.cap))))
 }
 

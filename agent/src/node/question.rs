@@ -16,6 +16,7 @@ use landfall_proto::message::control::{
 };
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::message::reading::Note;
+use landfall_proto::message::site::{JobAnswer, JobRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use landfall_proto::{Class, Refusal};
 
@@ -109,6 +110,8 @@ questions! {
     vms() -> Vec<LocalVm>: Q::Vms, A::Vms(vms) => vms;
     vms_after(after: Option<VmId>) -> (Vec<LocalVm>, bool):
         Q::VmsAfter(Form, after), A::VmsAfter(_, part, more) => (part, more);
+    job(asked: JobRequest) -> JobAnswer: Q::Job(Form, Box::new(asked)), A::Job(_, answer) => *answer;
+    job_done(asked: JobRequest) -> (): Q::Job(Form, Box::new(asked)), A::Done => ();
     stored(after: Option<VmId>) -> (Vec<StoredFiles>, bool):
         Q::Stored(Form, after), A::Stored(_, part, more) => (part, more);
 }
@@ -140,6 +143,8 @@ questions! {
     clock() -> UnixMillis: Q::Clock, A::Clock(now) => now;
     reach_back() -> (Reach, Reach): Q::ReachBack, A::ReachedBack { control, data } => (control, data);
     members(own: News) -> News: Q::Members(Box::new(own)), A::Members(theirs) => *theirs;
+    site(asked: SiteRequest) -> SiteAnswer: Q::Site(Form, Box::new(asked)), A::Site(_, answer) => *answer;
+    site_done(asked: SiteRequest) -> (): Q::Site(Form, Box::new(asked)), A::Done => ();
     moved(vm: VmId, to: Location) -> (): Q::Moved { vm, to }, A::Done => ();
     resumed(vm: VmId) -> (): Q::Resumed(vm), A::Done => ();
     runs(vm: VmId) -> Option<bool>: Q::Runs(vm), A::Runs(runs) => runs;

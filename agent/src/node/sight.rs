@@ -6,6 +6,7 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::seam::Time;
 use landfall_store::State;
 
+use crate::decide::capacity::Offers;
 use crate::decide::flapping::Quarantined;
 use crate::decide::placement::{Candidate, NodeState, Room, promised_bytes};
 use crate::gossip::view::Seen;
@@ -75,6 +76,15 @@ pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
         .keys()
         .map(|member| (*member, *member == node.me || view.get(member).is_some_and(|seen| seen.live)))
         .collect()
+}
+
+/// What the nodes that are up have for the VMs of other sites.
+pub fn offers(node: &Node) -> Offers {
+    let up: Vec<MemberId> = live(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
+    let view = node.view.borrow();
+    let offer =
+        |member| if member == node.me { *node.vms.offer.lock() } else { view.get(&member)?.facts.as_ref()?.offer };
+    up.into_iter().map(|member| (member, offer(member))).collect()
 }
 
 /// Since when the silent members have sent nothing to this node, whether gossip misses them yet or not.

@@ -12,8 +12,10 @@ use landfall_proto::id::{Revision, StorageName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
+use crate::decide::capacity::Offer;
 use crate::decide::sender::Here;
 use crate::node::disk_formats::Retained;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
@@ -82,6 +84,8 @@ pub struct VmSide {
     reported: watch::Sender<Arc<Reported>>,
     /// What it knows of the images of replicated VMs.
     pub retained: Retained,
+    /// What this node has for the VMs of other sites, as it was last worked out.
+    pub offer: Arc<Mutex<Option<Offer>>>,
     abilities: Arc<OnceCell<Abilities>>,
 }
 
@@ -89,7 +93,7 @@ impl VmSide {
     /// A node's VM service that has not reported yet; `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
         let (reported, retained) = (watch::Sender::new(Arc::default()), Retained::default());
-        Self { service, clock, reported, retained, abilities: Arc::default() }
+        Self { service, clock, reported, retained, offer: Arc::default(), abilities: Arc::default() }
     }
 
     /// The service, to be called; refused on a witness.

@@ -1,9 +1,11 @@
 //! What a node remembers for its operators: which peers are silent, and what it has seen of trouble.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::message::site::{GuestSigns, Sample};
+use landfall_proto::model::PromotionId;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::decide::notice::Watcher;
@@ -23,6 +25,10 @@ pub struct Watched {
     pub site: Watcher,
     /// The condition that there is no owner, which each node reports itself.
     pub alone: Watcher,
+    /// What the guests of this node have said in a run, by their failovers.
+    pub guests: BTreeMap<PromotionId, GuestSigns>,
+    /// The last day of each VM that this node sends or receives, oldest first.
+    pub history: BTreeMap<VmId, VecDeque<Sample>>,
 }
 
 impl Watch {

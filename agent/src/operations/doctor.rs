@@ -17,17 +17,20 @@ use crate::decide::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, fi
 use crate::decide::network::planned;
 use crate::decide::placement::Candidate;
 use crate::decide::rotation_findings::RotationFact;
-use crate::decide::silence;
+use crate::decide::{silence, site};
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
+use crate::jobs::overview;
 use crate::node::Node;
 use crate::node::sight;
 use crate::vms::parts::Parts;
 use crate::vms::status;
 use crate::vms::status::notes;
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
+use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::Health;
 use landfall_api::shapes::wait::WaitSeconds;
+use landfall_vm::config::VmServiceKind;
 
 /// The default time limit: two failing handshakes in a row, and a margin.
 pub const DEFAULT_SECONDS: u64 = 10;
@@ -39,7 +42,8 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     let state = node.state();
     let mut facts = committed(node, &state)?;
     let dialled = cap_address::dial(node, &state, end);
-    let (noted, others, listed, dialled, left) = tokio::join!(
+    let (site, noted, others, listed, dialled, left) = tokio::join!(
+        timeout_at(end, overview::status(control)),
         timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
         timeout_at(end, status::list(control)),
@@ -47,6 +51,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         timeout_at(end, storing::ended(control))
     );
     facts.noted = [noted.unwrap_or_default(), super::watching::findings(control)].concat();
+    let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
     match left {
         Ok(Ok(left)) => facts.left = left,
         Ok(Err(_)) | Err(_) => facts.unfinished.push("storage list".to_owned()),
@@ -89,8 +94,23 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         causes: crate::decide::causes::causes(&state, &found),
         findings: found,
         routes,
-        advice: ways_home(&state),
+        advice,
     })
+}
+
+/// Adds the findings about the site as a whole, and returns the advice. Under the rule a missing way home is a finding.
+fn of_site(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
+    let mut advice = ways_home(state);
+    if state.site.protection.is_some() {
+        facts.noted.append(&mut advice);
+    }
+    if let Some(status) = status {
+        let runs_commands =
+            node.config.vm_service.as_ref().is_some_and(|service| service.kind == VmServiceKind::Directory);
+        facts.noted.extend(site::findings(state, status, facts.now));
+        advice.extend(site::advice(state, status, runs_commands));
+    }
+    advice
 }
 
 /// A finding for each site to which VMs replicate, and from which they could not come home.

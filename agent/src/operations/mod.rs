@@ -12,12 +12,14 @@ mod policy;
 mod reachable;
 mod recovering;
 mod rotating;
+mod site;
 mod steering;
 mod storing;
 mod time_zone;
 mod watching;
 
 pub use reachable::stay_reachable;
+pub use site::record_findings;
 pub use watching::watch_peers;
 
 use std::sync::Arc;
@@ -63,6 +65,7 @@ use landfall_api::shapes::point::{
 };
 use landfall_api::shapes::seed::{SeedRequest, Seeded};
 use landfall_api::shapes::settings::{Settings, SettingsEvent, SettingsRevision, SettingsSet};
+use landfall_api::shapes::site::SiteOperations;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved};
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus};
@@ -303,6 +306,10 @@ impl Operations for Agent {
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
         watching::poll(&self.control()?, request).await
+    }
+
+    fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
+        Ok(self)
     }
 
     fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {

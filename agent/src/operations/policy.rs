@@ -231,7 +231,9 @@ pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
         let mut status = peer_status(node, peer);
         if let Some(since) = watch.silent_since(&peer.list.cap) {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
-            status.health_reasons.push(crate::decide::causes::silent_peer(&peer.list.cap, since).message);
+            status
+                .health_reasons
+                .push(crate::decide::causes::silent_peer(&node.state(), &peer.list.cap, since).message);
         }
         status
     };

@@ -65,8 +65,9 @@ pub async fn watch_peers(agent: Agent) {
 
 /// What `doctor` says of silent peers and of this node's installation.
 pub(super) fn findings(control: &Parts) -> Vec<Finding> {
+    let state = control.node.state();
     let mut found: Vec<Finding> =
-        control.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(cap, *since)).collect();
+        control.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = control.node.name.to_string();
         found.push(Finding {

@@ -14,7 +14,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::decide::placement::{self, PlacementRequest};
+use crate::decide::capacity;
+use crate::decide::placement::{self, Candidate, PlacementRequest};
 use crate::decide::take_over;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
@@ -240,7 +241,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         // The first holder may not have answered, and a repeated request may omit the size.
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let request = PlacementRequest { storage: storage.clone(), bytes, allocated, except, even_quarantined: false };
-        let (chosen, passed_over) = placement::choose(&candidates, &request, seed(&state, &place, attempt));
+        let (chosen, passed_over) = choose(node, &candidates, &request, seed(&state, &place, attempt));
         let holder = match (chosen, existing) {
             (Some(holder), _) => holder,
             (None, Some(replica)) if instead_of.is_none() => replica.receiver(),
@@ -286,6 +287,21 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
     }
     Err(Refusal::new(Class::Failed, "not_registered", "no chosen node registered the replica in time")
         .remedy("`landfall node list` shows the state of the nodes' VM services"))
+}
+
+/// Prefers the nodes that have memory left to start another VM.
+fn choose(
+    node: &Node,
+    all: &[Candidate],
+    request: &PlacementRequest,
+    seed: [u8; 32],
+) -> (Option<MemberId>, Vec<PassedOver>) {
+    let (full, mut roomy) = (capacity::full(&node.state(), &sight::offers(node)), all.to_vec());
+    for candidate in roomy.iter_mut().filter(|candidate| full.contains(&candidate.member)) {
+        candidate.kept_out.get_or_insert_with(|| "has no memory left to start another VM".to_owned());
+    }
+    let preferred = placement::choose(&roomy, request, seed);
+    if preferred.0.is_some() { preferred } else { placement::choose(all, request, seed) }
 }
 
 /// Waits until the node that receives `replica` has registered it with its VM service.

@@ -15,6 +15,7 @@ use crate::cluster::membership::rotation;
 use crate::cluster::owner;
 use crate::decide::proposing;
 use crate::failover::{rehearsal, rights};
+use crate::jobs::answers;
 use crate::node::Node;
 use crate::node::admission;
 use crate::node::awaiting::{await_registered, await_settings};
@@ -54,6 +55,9 @@ impl Parts {
                     rotation::retain_key(&self.node, &self.identity_files, member.id, term, &step, &key)
                 }
                 ControlRequest::AskCa(ca) => rotation::give_key(&self.node, &self.identity_files, &ca),
+                ControlRequest::Job(_, asked) => {
+                    said(Box::pin(answers::to_member(self, *asked)).await, ControlAnswer::Job)
+                }
                 ControlRequest::Propose { request, command } => self.propose(member, request, *command).await,
                 request => self.answer_member(request).await,
             },
@@ -88,6 +92,9 @@ impl Parts {
                 ControlRequest::Rights { vm, before, contested } => {
                     rights::answer(&self.node, cap, vm, before, contested).await
                 }
+                ControlRequest::Site(_, asked) => {
+                    said(Box::pin(answers::to_peer(self, cap, *asked)).await, ControlAnswer::Site)
+                }
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
                 _ => ControlAnswer::Refused(not_for_peers()),
             },
@@ -121,6 +128,8 @@ impl Parts {
             | ControlRequest::Runs(_)
             | ControlRequest::Rehearsal(..)
             | ControlRequest::ReachBack
+            | ControlRequest::Site(..)
+            | ControlRequest::Job(..)
             | ControlRequest::Return { .. }
             | ControlRequest::Branch { .. }
             | ControlRequest::Branches(_)
@@ -240,4 +249,9 @@ fn not_for_members() -> Refusal {
 
 fn done(outcome: Result<(), Refusal>) -> ControlAnswer {
     outcome.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
+}
+
+fn said<A>(outcome: Result<Option<A>, Refusal>, answer: fn(Form<4>, Box<A>) -> ControlAnswer) -> ControlAnswer {
+    outcome
+        .map_or_else(ControlAnswer::Refused, |said| said.map_or(ControlAnswer::Done, |said| answer(Form, said.into())))
 }

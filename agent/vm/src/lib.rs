@@ -6,10 +6,12 @@ pub mod attach;
 pub mod config;
 pub mod directory;
 pub mod guest;
+mod guest_files;
 pub mod instant;
 pub mod libvirt;
 pub mod naming;
 pub mod service;
+pub mod site;
 pub mod standstill;
 pub(crate) mod vm_path;
 

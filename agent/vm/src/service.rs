@@ -17,6 +17,7 @@ pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
+use crate::site::{Cable, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
@@ -166,6 +167,29 @@ pub trait VmService: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// What this host has, and what its VMs take of it.
+    async fn resources(&self) -> Result<Resources, Refusal> {
+        Ok(Resources::default())
+    }
+
+    /// Asks the guest of a running VM. A service that cannot finds nothing.
+    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
+        let _ = (vm, asked);
+        Ok(Guest::default())
+    }
+
+    /// Keeps every VM from starting with the old images of `vm`, durably, in place of those that were reserved before.
+    /// Refused if another VM uses one, or if `vm` could not run from them here.
+    async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
+        let _ = (vm, reservation);
+        Err(not_supported("give a VM its own images back", "VmService::reserve_images"))
+    }
+
+    /// Lists or copies a file of a guest.
+    async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+        crate::guest_files::read(asked).await
+    }
+
     /// Ends every freeze: the agent that asked for them is gone. What it reads through one is no instant any more.
     async fn thaw_all(&self) {}
 
@@ -218,6 +242,12 @@ pub struct Terms {
     pub retired: Option<String>,
     /// Whether it left from this very node, so that the devices in that definition are here.
     pub left_from_here: bool,
+    /// The failover by which it left this site, its home, in 32 hex digits.
+    pub left_by: Option<String>,
+    /// The disks whose own images here hold the point, and are to be used. The run has no images for them.
+    pub own_disks: Vec<DiskTarget>,
+    /// How the adapters of a test reach the test network. Without a cable an adapter is on none.
+    pub cables: Vec<Cable>,
 }
 
 /// What a failover starts. Nothing of it is started by being found: only [`VmService::start`] does.

@@ -15,6 +15,7 @@ pub use crate::message::local::{FilesUse, LocalImage, LocalVm, RunFigures, Store
 pub use crate::message::point::{Consistency, Point, PointState, ProofFigures};
 pub use crate::message::reach::Reach;
 use crate::message::reading::Note;
+use crate::message::site::{JobAnswer, JobRequest, SiteAnswer, SiteRequest};
 pub use crate::message::traffic::Traffic;
 use crate::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use crate::refusal::Refusal;
@@ -238,6 +239,10 @@ pub enum ControlRequest {
     Heard(Form<4>, crate::id::Fqdn),
     /// What would a failover to you change in this VM of mine? Answered as `Notes` is.
     Rehearsal(Form<4>, VmId),
+    /// *peer*: about the plan or a run of our sites.
+    Site(Form<4>, Box<SiteRequest>),
+    /// About your part in a run.
+    Job(Form<4>, Box<JobRequest>),
 }
 
 /// What the primary's cluster wants of the replica's.
@@ -378,4 +383,8 @@ pub enum ControlAnswer {
     Index(Form<3>, IndexAnswer),
     /// To Heard: so many milliseconds ago.
     Heard(Form<4>, Option<u64>),
+    /// To Site.
+    Site(Form<4>, Box<SiteAnswer>),
+    /// To Job.
+    Job(Form<4>, Box<JobAnswer>),
 }

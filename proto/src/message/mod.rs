@@ -18,4 +18,5 @@ pub mod pass;
 pub mod point;
 pub mod reach;
 pub mod reading;
+pub mod site;
 pub mod traffic;

@@ -374,6 +374,8 @@ pub enum Command {
         /// What it was.
         definition: Box<super::HomeDefinition>,
     },
+    /// Changes the plan, a run or the kept points of the site.
+    Site(Form<4>, Box<super::SiteChange>),
 }
 
 /// What a command gave.

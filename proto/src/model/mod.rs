@@ -16,9 +16,11 @@ mod home;
 mod member;
 mod network;
 pub mod notified;
+mod plan;
 mod promotion;
 mod relationship;
 mod right;
+mod site;
 mod succession;
 mod vm;
 
@@ -35,11 +37,13 @@ pub use external::{External, HOST_MAX, HostPort};
 pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
 pub use network::{NetworkChange, NetworkRule};
+pub use plan::{Attachment, Boot, KeptPoint, Profile, Protection, Proven, VmPlan};
 pub use promotion::{
     Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, LossIfDied, PointName, Promotion,
     PromotionId, PromotionState, TestRun,
 };
 pub use relationship::{Frequency, Handover, Joiner, Primary, Replica, Stop};
 pub use right::{Right, UnknownRight};
+pub use site::{Goal, Progress, RunOptions, RunStep, RunVm, SiteChange, SiteRun};
 pub use succession::{CaLine, Succession};
 pub use vm::{Adapter, AdapterKind, DiskSpec, Launch, LaunchImage, VmSpec};

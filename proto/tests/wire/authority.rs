@@ -41,6 +41,7 @@ const TABLE: &str = "
     Files            M W . . . . . . .
     Stored           M W . . . . . . .
     Power            M W . . . . . . .
+    Job              M W . . . . . . .
     Renew            M W . . . . . . .
     RotateCa         M W . . . . . . .
     KeepCa           M . . . . . . . .
@@ -58,6 +59,7 @@ const TABLE: &str = "
     Abandon          . . P K A . . . .
     GiveUp           . . P K A . . . .
     Rights           . . P K A . . . .
+    Site             . . P K A . . . .
     AskReady         . . P K A O . . .
     Place            . . P K A O . . .
     Locate           . . P K A O . . .

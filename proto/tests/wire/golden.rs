@@ -40,6 +40,8 @@ use landfall_proto::refusal::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::golden_site;
+
 fn back() -> Return {
     let point = PointName { sequence: 12, root: Root([6; 32]) };
     Return { id: promotion_id(), point, branch: true }
@@ -78,7 +80,7 @@ fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, sample
 }
 
 /// As [`check`], for an enum: every variant must be among the samples.
-fn check_all<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samples: &[T]) {
+pub fn check_all<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samples: &[T]) {
     check(name, samples);
     let Err(error) = codec::decode::<T>(&[codec::FORMAT, 250]) else { panic!("{name} has 250 variants?") };
     let text = error.to_string();
@@ -112,7 +114,7 @@ pub fn all() -> Vec<(String, Vec<u8>)> {
     all
 }
 
-fn vm() -> VmId {
+pub fn vm() -> VmId {
     "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap()
 }
 
@@ -124,15 +126,15 @@ fn at(number: u64) -> Position {
     Position::new(1, number)
 }
 
-fn epoch(number: u64) -> Epoch {
+pub fn epoch(number: u64) -> Epoch {
     Epoch::from_number(number)
 }
 
-fn node(name: &str) -> NodeName {
+pub fn node(name: &str) -> NodeName {
     name.parse().unwrap()
 }
 
-fn cap() -> Fqdn {
+pub fn cap() -> Fqdn {
     "r-broker-cap.contoso.com".parse().unwrap()
 }
 
@@ -140,7 +142,7 @@ fn request() -> RequestId {
     RequestId { session: 0x0123_4567_89ab_cdef_0123_4567_89ab_cdef, sequence: 300 }
 }
 
-fn refusal() -> Refusal {
+pub fn refusal() -> Refusal {
     Refusal::new(Class::Refused, "stale_epoch", "epoch 7 is over").field("epoch").remedy("locate the replica again")
 }
 
@@ -427,7 +429,7 @@ fn commands() -> Vec<Command> {
     ];
     commands.extend(ca_commands());
     commands.push(Command::HalfEnded { vm: vm_id, cap: cap(), at: Position::new(3, 71) });
-    commands.extend(second_level().into_iter().chain(fourth_level()));
+    commands.extend(second_level().into_iter().chain(fourth_level()).chain(golden_site::commands()));
     commands
 }
 
@@ -488,11 +490,11 @@ fn ca_commands() -> [Command; 5] {
     ]
 }
 
-fn promotion_id() -> PromotionId {
+pub fn promotion_id() -> PromotionId {
     PromotionId(7 << 100)
 }
 
-fn point_name() -> PointName {
+pub fn point_name() -> PointName {
     PointName { sequence: 12, root: Root([3; 32]) }
 }
 
@@ -709,7 +711,7 @@ fn control_requests() {
             IndexRequest::Regions { disk: "vda".parse().unwrap(), root: Root([2; 32]), first: 3 },
         ),
     ];
-    check_all("control_request", &requests);
+    check_all("control_request", &[&requests[..], &golden_site::requests()].concat());
 }
 
 #[test]
@@ -769,7 +771,8 @@ fn control_answers() {
     ];
     check_all(
         "control_answer",
-        &[&answers[..], &answers_of_level_3(), &[ControlAnswer::Heard(Form, Some(1500))]].concat(),
+        &[&answers[..], &answers_of_level_3(), &[ControlAnswer::Heard(Form, Some(1500))], &golden_site::answers()]
+            .concat(),
     );
 }
 

@@ -45,6 +45,8 @@ pub enum Kind {
     Bandwidth,
     /// Mail addresses.
     Recipients,
+    /// A time of each day or week, such as `sun 03:00`, in the cluster's time zone.
+    Schedule,
 }
 
 /// One setting.
@@ -68,6 +70,7 @@ impl Declaration {
         match self.key {
             TIME_ZONE => Level(2),
             "application_points" | "notify_mail" | "notify_after" => Level(3),
+            "drill" | "keep_days" | "recovery_target" => Level(4),
             _ => Level::FIRST,
         }
     }
@@ -243,6 +246,29 @@ pub const DECLARATIONS: &[Declaration] = &[
                 such a point QEMU's guest agent flushes and freezes the guest's file systems for a moment. It stays \
                 among the older points, so only VMs with `--recovery-points` above 0 get one. Set it at the VMs' own \
                 cluster. Both clusters need level 3.",
+    },
+    Declaration {
+        key: "keep_days",
+        kind: Kind::Count { least: 0, most: 90 },
+        default: Some("0"),
+        hyper_v: "",
+        prose: "For how many days replicas keep points that their primary cannot remove: one a day for a week, then one a \
+                week. 0 removes them all. Set it at the replicas' cluster.",
+    },
+    Declaration {
+        key: "drill",
+        kind: Kind::Schedule,
+        default: None,
+        hyper_v: "",
+        prose: "When all replicas are started on a test network, to prove that they boot. A drill needs as much memory as a \
+                failover. Set it at the replicas' cluster.",
+    },
+    Declaration {
+        key: "recovery_target",
+        kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(7 * DAY.as_secs()) },
+        default: None,
+        hyper_v: "",
+        prose: "How long it may take until all VMs of a site are ready here. Reports compare the measured time with it.",
     },
     Declaration {
         key: "scrub_interval",

@@ -6,6 +6,7 @@
 pub mod declaration;
 mod page;
 mod resolved;
+mod schedule;
 pub mod value;
 pub mod zone;
 
@@ -20,6 +21,7 @@ use crate::limits;
 pub use declaration::{DECLARATIONS, Declaration, Kind};
 pub use page::page;
 pub use resolved::{Authentication, Compression, Placement, Settings};
+pub use schedule::Schedule;
 pub use value::{AutoResync, TimeOfDay};
 pub use zone::{Zone, Zoned};
 

@@ -8,7 +8,7 @@ pub use landfall_proto::model::Compression;
 
 use super::value::{AutoResync, TimeOfDay, parse_span};
 use super::zone::{TIME_ZONE, Zone, Zoned};
-use super::{Values, effective};
+use super::{Schedule, Values, effective};
 
 /// How primaries authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +63,12 @@ pub struct Settings {
     pub notify_after: Duration,
     /// How far apart application-consistent points are; `None` if there are none.
     pub application_points: Option<Duration>,
+    /// For how many days kept points stay; 0 if there are none.
+    pub keep_days: u64,
+    /// When drills begin.
+    pub drill: Option<Zoned<Schedule>>,
+    /// How long the start of a site may take.
+    pub recovery_target: Option<Duration>,
     /// How long a point goes unread.
     pub scrub_interval: Duration,
     /// How fast points are read back, in bytes a second; `None` is not at all.
@@ -107,6 +113,9 @@ impl Settings {
             notify_after: span("notify_after"),
             application_points: Some(Duration::from_secs(count("application_points") as u64 * 3600))
                 .filter(|every| !every.is_zero()),
+            keep_days: count("keep_days") as u64,
+            drill: Schedule::parse(&text("drill")).map(|windows| Zoned { windows, zone }),
+            recovery_target: parse_span(&text("recovery_target")),
             scrub_interval: span("scrub_interval"),
             scrub_rate: Some(count("scrub_rate") as u64 * MIB).filter(|rate| *rate > 0),
             placement: Placement::Random,

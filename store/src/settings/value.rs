@@ -137,6 +137,7 @@ impl Kind {
                 return Bandwidth::read(text).map(|limit| limit.to_string()).map_err(Fault::Because);
             }
             Self::Recipients => recipients(text),
+            Self::Schedule => super::Schedule::parse(text).map(|schedule| schedule.to_string()),
             Self::Storage => text.parse::<StorageName>().ok().map(|name| name.as_str().to_owned()),
         };
         checked.ok_or(Fault::NotAllowed)
@@ -162,6 +163,9 @@ impl Kind {
                     .to_owned()
             }
             Self::Recipients => "mail addresses without names, separated by commas, such as ops@example.com".to_owned(),
+            Self::Schedule => {
+                "a day and a time in the cluster's time zone, such as sun 03:00, or a time alone".to_owned()
+            }
             Self::Storage => "the name of a storage location of the nodes' files, such as default".to_owned(),
         }
     }

@@ -12,6 +12,7 @@ use landfall_proto::model::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::site::SiteRow;
 use super::{CaState, Claim, Farewell, SettingsChange, State};
 use crate::rows::{RowError, RowReader, RowWriter};
 
@@ -84,6 +85,7 @@ enum Row {
     HomeDefinition(Form<4>, VmId, Box<HomeDefinition>),
     Allowance(Form<4>, PrimaryPattern, Allowance),
     Replaced(Form<4>, VmId, Vec<(u64, UnixMillis)>),
+    Site(Form<4>, Box<SiteRow>),
 }
 
 impl State {
@@ -170,7 +172,8 @@ impl State {
         let definitions =
             self.home_definitions.iter().map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into()));
         let vms = replicas.chain(primaries).chain(farewells).chain(homes).chain(definitions).chain(replaced);
-        cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules)
+        let site = self.site.rows().map(|row| Row::Site(Form, Box::new(row)));
+        cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules).chain(site)
     }
 
     /// The state that `bytes` are of.
@@ -210,6 +213,7 @@ impl State {
             Row::Allowance(_, primary, row) => self.allowances.put(primary, row),
             Row::Replaced(_, vm, points) => self.replaced.put(vm, points),
             Row::LossIfDied(_, vm, loss) => self.losses_if_died.put(vm, loss),
+            Row::Site(_, row) => self.site.take_row(*row),
             Row::Peer(row) => self.peers.put(row.list.cap.clone(), *row),
             Row::Replica(row) => self.replicas.put(row.vm.id, *row),
             Row::Primary(row) => self.primaries.put(row.vm.id, *row),

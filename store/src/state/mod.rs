@@ -10,6 +10,7 @@ mod ca;
 mod cluster;
 mod farewell;
 mod holder;
+mod kept;
 mod mark;
 mod member;
 mod network;
@@ -22,8 +23,10 @@ mod recovery;
 mod replica;
 mod reversal;
 mod right;
+mod run;
 mod session;
 mod setting;
+mod site;
 mod table;
 mod ticket;
 mod vm;
@@ -54,8 +57,10 @@ pub use record::{Phase, VmRecord};
 pub use recovery::{GivenUp, Survivor};
 use replica::PlaceRequest;
 pub use reversal::keep_what_runs_at;
+pub use run::Start;
 pub use session::Session;
 pub use setting::{SettingsChange, SettingsState};
+pub use site::SiteState;
 pub use table::Table;
 
 /// Who holds the CAP.
@@ -146,6 +151,8 @@ pub struct State {
     pub marks: Table<MemberId, LogMark>,
     /// VMs of which this cluster does not know whether it has the right to run them, since it was recovered.
     pub unknown_rights: Table<VmId, UnknownRight>,
+    /// The plan, the runs and the kept points.
+    pub site: SiteState,
 }
 
 /// Where and when a command is applied.
@@ -239,7 +246,7 @@ impl State {
             Command::Assign { vm, epoch, to } => self.assign(entry, *vm, *epoch, *to),
             Command::Seed { vm, epoch, to } => self.seed(entry, *vm, *epoch, *to),
             Command::Seeded { vm, epoch } => self.seeded(*vm, *epoch),
-            Command::RemoveReplica { vm, primary } => self.remove_replica(*vm, primary.as_ref()),
+            Command::RemoveReplica { vm, primary } => self.remove_replica(entry, *vm, primary.as_ref()),
             Command::Enable { vm, to, frequency, recovery_points, starts_at, limit, excluded, formats } => {
                 let (frequency, recovery_points, starts_at) = (*frequency, *recovery_points, *starts_at);
                 let (limit, formats) = (limit.as_ref(), &formats.0);
@@ -248,9 +255,7 @@ impl State {
             Command::Measured { form: _, vm, epoch, bytes } => self.measured(*vm, *epoch, *bytes),
             Command::Notified(_, notified) => self.record_notified(notified),
             Command::RecordFormats { form: _, vm, formats } => self.record_formats(*vm, formats),
-            Command::Adjust { vm, frequency, recovery_points, limit } => {
-                self.adjust(*vm, *frequency, *recovery_points, limit.as_ref())
-            }
+            Command::Adjust { vm, frequency, recovery_points: n, limit } => self.adjust(*vm, *frequency, *n, limit),
             Command::Disable(vm) => self.disable(entry, *vm),
             Command::Reshape(vm) => self.reshape(vm),
             Command::ClaimSender { vm, member, epoch, down } => self.claim_sender(entry, *vm, *member, *epoch, *down),
@@ -258,7 +263,8 @@ impl State {
             Command::Pause(vm) => self.pause(entry, *vm),
             Command::Resume(vm) => self.resume(*vm),
             Command::Resync(vm) => self.resync(entry, *vm),
-            Command::Failover { vm, step } => self.failover(entry, *vm, step),
+            Command::Failover { vm, step } => self.single_failover(entry, *vm, step),
+            Command::Site(_, change) => self.change_site(entry, change),
             Command::Network(change) => self.change_network(change),
             Command::RetainDefinition { form: _, vm, definition } => self.retain_definition(*vm, definition),
             Command::Yield(member) => self.yield_cap(*member),

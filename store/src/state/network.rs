@@ -165,6 +165,7 @@ impl State {
         }
         self.homes.take(&vm);
         self.home_definitions.take(&vm);
+        self.site.forget(vm);
     }
 
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {

@@ -98,6 +98,10 @@ impl State {
             return Err(Refusal::not_found("peer", cap.as_str()).remedy(remedy));
         }
         self.forget_farewells(cap);
+        self.site.unprotected.take(cap);
+        if self.site.protection.as_ref().is_some_and(|rule| rule.to == *cap) {
+            self.site.protection = None;
+        }
         let stopped: Vec<VmId> = self.reconcile_stops();
         Ok(Outcome::Stopped(stopped))
     }

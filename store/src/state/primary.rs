@@ -96,6 +96,7 @@ impl State {
         self.primaries.put(vm.id, primary);
         // Where a VM's replication is enabled is its home, also where an earlier failover brought it there.
         self.homes.put(vm.id, Vec::new());
+        self.site.exempt.take(&vm.id);
         self.take_farewell_back(vm.id, to);
         Ok(Outcome::Done)
     }
@@ -106,7 +107,7 @@ impl State {
         vm: VmId,
         frequency: Option<Frequency>,
         recovery_points: Option<u8>,
-        limit: Option<&Bandwidth>,
+        limit: &Option<Bandwidth>,
     ) -> Answer {
         self.require_primary(vm)?;
         if let Some(points) = recovery_points {
@@ -135,6 +136,9 @@ impl State {
         self.departures.take(&vm);
         if let Some(primary) = self.primaries.take(&vm) {
             self.remember_farewell(entry, &primary);
+            if self.site.protection.is_some() {
+                self.site.exempt(vm);
+            }
         }
         self.reconcile_failover_addresses(vm);
         self.forget_lineage(vm);

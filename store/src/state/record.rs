@@ -191,6 +191,6 @@ impl State {
 
     /// Whether `step` would be accepted now: it is applied to a copy of the state.
     pub fn check(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
-        self.clone().failover(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
+        self.clone().single_failover(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
     }
 }

@@ -221,6 +221,7 @@ impl State {
         if !self.returns.contains(&request.vm.id) {
             self.set_lineage(request.vm.id, request.lineage);
         }
+        self.site.ended.take(&request.vm.id);
         self.reconcile_stop(request.vm.id);
         let replica = self.require_replica(request.vm.id)?.clone();
         Ok(Outcome::Placed { replica: Box::new(replica), created: holder.is_some() })
@@ -241,7 +242,7 @@ impl State {
     }
 
     /// Removes a replica at its primary's request, or at this side's.
-    pub(super) fn remove_replica(&mut self, vm: VmId, primary: Option<&Fqdn>) -> Answer {
+    pub(super) fn remove_replica(&mut self, entry: Entry, vm: VmId, primary: Option<&Fqdn>) -> Answer {
         let replica = self.require_replica(vm)?;
         if let Some(primary) = primary
             && replica.primary != *primary
@@ -252,6 +253,11 @@ impl State {
             return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary"));
         }
         self.refuse_promoted(vm)?;
+        // A primary cannot remove kept points. A later Place finds the replica where it is.
+        if primary.is_some() && self.site.kept_of(vm).next().is_some() {
+            self.site.ended.put(vm, entry.at);
+            return Ok(Outcome::Done);
+        }
         self.tests.take(&vm);
         self.replicas.take(&vm);
         self.reconcile_failover_addresses(vm);

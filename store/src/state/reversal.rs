@@ -16,6 +16,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Code, Refusal};
 
 use super::replica::first_assignment;
+use super::site::SentAs;
 use super::{Entry, Phase, State};
 use crate::limits;
 
@@ -107,8 +108,11 @@ impl State {
             let message = format!("the replication of VM {vm} is not being reversed");
             return Err(refused("not_reversing", message, "see `landfall failover status VM`"));
         }
-        let replica = self.require_replica(vm)?;
+        let replica = self.require_replica(vm)?.clone();
         Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
+        let SentAs { limit, mut excluded } = self.site.take_sent_as(vm);
+        // The other site may have given a new disk the target of an excluded one.
+        excluded.retain(|target| replica.vm.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {
             vm: self.at_home(replica.vm.clone()),
             to: replica.primary.clone(),
@@ -122,10 +126,8 @@ impl State {
             paused: None,
             resync: None,
             starts_at: None,
-            // What a line bears is said at the end that sends.
-            limit: None,
-            // What was not replicated is not here.
-            excluded: Vec::new(),
+            limit,
+            excluded,
             // They are new images: the node that sends them says what they are.
             formats: Since::default(),
         };
@@ -253,6 +255,7 @@ impl State {
         let Some(holder) = primary.sender else { return Err(Refusal::not_found("node", "sender")) };
         let often = (primary.frequency, primary.recovery_points);
         let spec = primary.vm.clone();
+        self.retain_sent_as(&primary.clone());
         self.leave_home(&spec);
         let replica = first_assignment(entry, spec, from.clone(), permit, often, holder);
         let branch = !self.departures.contains(&vm);

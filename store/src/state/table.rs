@@ -75,6 +75,11 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.rows.iter().map(|(key, row)| (key, &**row))
     }
 
+    /// The rows whose keys are in `keys`, by key.
+    pub fn range(&self, keys: std::ops::RangeInclusive<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.rows.range(keys).map(|(key, row)| (key, &**row))
+    }
+
     /// Every key, in order.
     pub fn keys(&self) -> impl Iterator<Item = &K> {
         self.rows.keys()

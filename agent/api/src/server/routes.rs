@@ -37,6 +37,8 @@ use crate::shapes::vm_set::VmSet;
 use crate::shapes::{Caller, Operations, Stream, WaitSeconds};
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
+mod site;
+
 /// What every route shares.
 #[derive(Clone)]
 struct Api {
@@ -146,6 +148,7 @@ pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bo
         .route("/v1/vms/{vm}/start", post(vm_start))
         .route("/v1/vms/{vm}/stop", post(vm_stop))
         .route("/v1/vm-service/stop-vms", post(vm_stop_all))
+        .merge(site::router())
         .route("/v1/notices", post(notice_poll))
         .route("/metrics", get(async |State(api): State<Api>| crate::metrics::answer(State(api.operations)).await))
         .route("/v1/doctor", get(doctor))

@@ -69,6 +69,23 @@ pub struct FailoverRequest {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
+impl From<FailoverAction> for FailoverRequest {
+    fn from(action: FailoverAction) -> Self {
+        Self {
+            action,
+            point: None,
+            name: None,
+            yes: false,
+            force: false,
+            skip_verify: false,
+            dry_run: false,
+            keep: None,
+            branch: None,
+            wait_seconds: None,
+        }
+    }
+}
+
 /// Which failover it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -91,7 +108,7 @@ pub struct FailoverStatus {
     /// Which one; null where there is none.
     pub kind: Option<FailoverWord>,
     /// How far it is: `none`; at the replica's cluster `preparing`, `starting`, `running`, `stopped`, `stopping`,
-    /// `completed`, `reversing`, `abandoning`, `returning`; at the primary's `stopping`, `sending`, `released`,
+    /// `completed`, `reversing`, `abandoning`, `returning`; at the primary's `stopping`, `sending`, `held`, `released`,
     /// `recalling`, `departed`, `branched`, `yielded`; at either `unknown`, after `cluster recover`, until it is known
     /// which cluster may run the VM.
     pub step: String,

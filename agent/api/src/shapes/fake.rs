@@ -24,8 +24,10 @@ use super::network::*;
 use super::node::*;
 use super::peer::*;
 use super::point::*;
+use super::run::*;
 use super::seed::*;
 use super::settings::*;
+use super::site::*;
 use super::storage::*;
 use super::token::*;
 use super::vm::*;
@@ -284,6 +286,9 @@ impl Operations for Fake {
         let recent = stream::iter([Ok(samples::event())]);
         Ok(if query.follow { recent.chain(stream::pending()).boxed() } else { recent.boxed() })
     }
+    fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
+        Ok(self)
+    }
     fn stranger_refused(&self, stranger: Caller) {
         self.calls.lock().unwrap().push(("stranger_refused", json!(stranger.uid)));
     }
@@ -292,5 +297,54 @@ impl Operations for Fake {
     }
     async fn vm_service_status(&self, status: VmServiceStatus) -> Result<(), Refusal> {
         self.called("vm_service_status", status, ())
+    }
+}
+
+#[async_trait]
+impl SiteOperations for Fake {
+    async fn site_status(&self) -> Result<SiteStatus, Refusal> {
+        self.called("site_status", (), samples::site_status())
+    }
+    async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+        let (protection, (enabled, unprotected, warnings)) = (samples::site_rule(), Default::default());
+        self.called(
+            "site_protect",
+            request,
+            SiteProtected { protection, enabled, replicated: 1, unprotected, warnings },
+        )
+    }
+    async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
+        self.called("site_unprotect", (), samples::site_status())
+    }
+    async fn run_begin(&self, request: RunRequest, _: Caller) -> Result<RunStatus, Refusal> {
+        let confirm_with = request.dry_run.then(|| samples::run_status().from);
+        self.called("run_begin", request, RunStatus { confirm_with, ..samples::run_status() })
+    }
+    async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
+        self.called("run_status", run, samples::run_status())
+    }
+    async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
+        self.called("run_cancel", (run, request), samples::run_status())
+    }
+    async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
+        self.called("run_report", run, RunReport { id: 7, html: "<!doctype html>\n".to_owned() })
+    }
+    async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
+        let boot = VmBoot { uuid: samples::vm(), name: vm.to_string(), order: 1, port: None };
+        self.called("vm_boot", (vm.to_string(), request), boot)
+    }
+    async fn vm_guest(&self, _: VmSelector) -> Result<GuestStatus, Refusal> {
+        Ok(GuestStatus::default())
+    }
+    async fn vm_screenshot(&self, _: VmSelector) -> Result<Screenshot, Refusal> {
+        Ok(Screenshot { run: 7, started_at: samples::at(), png: String::new() })
+    }
+    async fn vm_history(&self, _: VmSelector) -> Result<Vec<HistorySample>, Refusal> {
+        Ok(Vec::new())
+    }
+    async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
+        let found =
+            GuestFiles { point: 5, node: "r1".parse()?, lines: Vec::new(), left_out: 0, file: None, bytes: None };
+        self.called("point_files", (vm.to_string(), request), found)
     }
 }

@@ -21,6 +21,7 @@ use super::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
 use super::point::{PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify};
 use super::seed::{SeedRequest, Seeded};
 use super::settings::{Settings, SettingsEvent, SettingsRevision, SettingsSet};
+use super::site::SiteOperations;
 use super::storage::{StorageList, StorageRemoved};
 use super::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
 use super::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector, VmStatus};
@@ -217,6 +218,10 @@ pub trait Operations: Send + Sync + 'static {
     }
     /// What operators are to be notified of by this node.
     async fn notice_poll(&self, _request: NoticePoll) -> Result<NoticeDue, Refusal> {
+        Err(not_supported())
+    }
+    /// What it can do for the whole site.
+    fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
         Err(not_supported())
     }
     /// When this node's certificate expires.

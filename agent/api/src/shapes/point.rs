@@ -33,14 +33,29 @@ pub struct PointStatus {
     pub state: PointState,
     /// Whether it stays when there is a newer one; what changed in one that does not becomes part of the next.
     pub stays: bool,
+    /// For a kept point, which its primary cannot remove: when this site had it, by this site's clock.
+    #[serde(default)]
+    pub kept_at: Option<Utc>,
 }
 
 impl From<Point> for PointStatus {
     fn from(point: Point) -> Self {
         let Point { sequence, taken_at, consistency, bytes, root, copies, state, stays, verified_at } = point;
         let (taken_at, root, verified_at) = (taken_at.into(), root.into(), verified_at.map(Utc::from));
-        let damaged_at = Vec::new();
-        Self { point: sequence, taken_at, consistency, bytes, root, copies, damaged_at, verified_at, state, stays }
+        let (damaged_at, kept_at) = (Vec::new(), None);
+        Self {
+            point: sequence,
+            taken_at,
+            consistency,
+            bytes,
+            root,
+            copies,
+            damaged_at,
+            verified_at,
+            state,
+            stays,
+            kept_at,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ mod cluster;
 mod doctor;
 mod failover;
 mod network;
+mod site;
 mod steering;
 mod storage;
 
@@ -22,6 +23,7 @@ pub use self::cluster::*;
 pub use self::doctor::*;
 pub use self::failover::*;
 pub use self::network::*;
+pub use self::site::*;
 pub use self::steering::*;
 pub use self::storage::*;
 use super::authorization::*;
@@ -210,6 +212,9 @@ pub fn vm_status() -> VmStatus {
         last_verified_at: None,
         loss_if_died: None,
         read_back_at: None,
+        order: Some(5),
+        port: None,
+        proven_at: Some(at()),
         phase: Some(Phase::Receiving),
         next: None,
     }
@@ -308,6 +313,7 @@ pub fn point() -> PointStatus {
         damaged_at: Vec::new(),
         verified_at: None,
         state: PointState::Listed,
+        kept_at: None,
         stays: true,
     }
 }

@@ -193,6 +193,7 @@ fn vm_row() -> Value {
         "recoverable_rpo_seconds": 14, "sent_bytes": 3_145_728, "wire_bytes": 1_200_000,
         "interval_seconds": 30, "copy": null, "totals": null, "last_tested_at": null, "last_verified_at": null,
         "loss_if_died": null, "read_back_at": null, "phase": "receiving", "next": null,
+        "order": 5, "port": null, "proven_at": "2025-11-22T18:42:41.250Z",
     })
 }
 
@@ -250,6 +251,7 @@ fn points() {
         &json!({
             "point": 5, "taken_at": "2025-11-22T18:42:41.250Z", "consistency": "off", "bytes": 65536,
             "root": "cd".repeat(32), "copies": ["r1", "r2"], "damaged_at": [], "verified_at": null, "state": "listed", "stays": true,
+            "kept_at": null,
         }),
     );
     golden(

@@ -156,6 +156,15 @@ pub struct VmStatus {
     /// At the replica: when the oldest byte of its copies was last read back, or else written.
     #[serde(default)]
     pub read_back_at: Option<Utc>,
+    /// When it starts in a site run: 1 first, 9 last.
+    #[serde(default)]
+    pub order: Option<u8>,
+    /// The TCP port that shows that it is ready.
+    #[serde(default)]
+    pub port: Option<u16>,
+    /// When it last booted in a drill.
+    #[serde(default)]
+    pub proven_at: Option<Utc>,
     /// Where it is; null from an agent of 0.1.0.
     #[serde(default)]
     pub phase: Option<Phase>,

@@ -44,6 +44,8 @@ words! {
         Stopping = "stopping",
         /// Its last changes are being sent.
         Sending = "sending",
+        /// It is off and sent, and waits for the other VMs of its site.
+        Held = "held",
         /// The right to run it is given up here.
         Released = "released",
         /// The other cluster is asked to decline that right.

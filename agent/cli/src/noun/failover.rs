@@ -1,6 +1,6 @@
 //! `landfall failover`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -8,14 +8,17 @@ use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
 
 use super::{failover_text, vm_brief};
+use crate::amount::seconds;
 use crate::amount::{HOUR, MINUTE, Waiting};
 use crate::session::{Ended, Session};
+use crate::summary::Summary;
 use crate::table::printable;
 use landfall_api::client::{Patience, route};
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::next::{Need, NextStep};
 use landfall_api::shapes::point::{PointProof, PointVerify};
+use landfall_api::shapes::site::GuestStatus;
 use landfall_api::shapes::vm::{ReplicationState, VmDetail, VmSelector, VmStatus};
 
 #[derive(Debug, Subcommand)]
@@ -179,72 +182,60 @@ pub(crate) struct Confirmation {
 const START: u64 = 15 * MINUTE;
 /// The default wait for a branch to end: its guest has two minutes to shut down.
 const RESOLVE: u64 = 3 * MINUTE;
-/// How often a reversal is polled.
-const POLL: Duration = Duration::from_millis(500);
+/// The longest wait for the guest agent of a test: the VM may have its channel, and the guest no agent.
+const PROOF: Duration = Duration::from_secs(3 * MINUTE);
 
-fn plain(action: FailoverAction) -> FailoverRequest {
-    FailoverRequest {
-        action,
-        point: None,
-        name: None,
-        yes: false,
-        force: false,
-        skip_verify: false,
-        dry_run: false,
-        keep: None,
-        branch: None,
-        wait_seconds: None,
-    }
-}
+/// How often a reversal or a guest is polled.
+const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let (vm, request, doing) = match verb {
         Verb::Test { vm, stop: true, waiting, dry_run, .. } => {
             let wait_seconds = waiting.or(MINUTE);
-            (vm, FailoverRequest { wait_seconds, dry_run, ..plain(FailoverAction::StopTest) }, "ending the test")
+            (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "ending the test")
         }
         Verb::Test { vm, point, skip_verify, dry_run, waiting, .. } => {
             let wait_seconds = waiting.limit();
-            let request = FailoverRequest { point, skip_verify, dry_run, wait_seconds, ..plain(FailoverAction::Test) };
+            let request = FailoverRequest { point, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
             (vm, request, "starting the test")
         }
         Verb::Planned { vm, sure, dry_run, waiting } => {
             let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
-            let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Planned) };
+            let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
             (vm, request, "moving the VM")
         }
         Verb::Unplanned { vm, point, sure, force, skip_verify, verify_first, dry_run, waiting } => {
             let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
             let request =
-                FailoverRequest { point, name, yes, force, skip_verify, dry_run, wait_seconds, ..plain(action) };
+                FailoverRequest { point, name, yes, force, skip_verify, dry_run, wait_seconds, ..action.into() };
             let request = if verify_first && !dry_run { verified(&vm, request, session).await? } else { request };
             (vm, request, "waiting for the VM to start")
         }
         Verb::Complete { vm, dry_run } => {
-            (vm, FailoverRequest { dry_run, ..plain(FailoverAction::Complete) }, "completing")
+            (vm, FailoverRequest { dry_run, ..FailoverAction::Complete.into() }, "completing")
         }
         Verb::Cancel { vm, sure, force, dry_run, waiting } => {
             let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
-            let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..plain(FailoverAction::Cancel) };
+            let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..FailoverAction::Cancel.into() };
             (vm, request, "cancelling the failover")
         }
         Verb::Reverse { vm, dry_run, waiting } => {
             let wait_seconds = waiting.limit();
-            let request = FailoverRequest { dry_run, wait_seconds, ..plain(FailoverAction::Reverse) };
+            let request = FailoverRequest { dry_run, wait_seconds, ..FailoverAction::Reverse.into() };
             (vm, request, "reversing the replication")
         }
         Verb::Resolve { vm, keep, sure, dry_run, waiting } => {
             let (wait_seconds, Confirmation { yes, name }) = (waiting.limit(), sure);
             let keep = Some(keep);
-            let request = FailoverRequest { keep, yes, name, dry_run, wait_seconds, ..plain(FailoverAction::Resolve) };
+            let request = FailoverRequest { keep, yes, name, dry_run, wait_seconds, ..FailoverAction::Resolve.into() };
             (vm, request, "waiting for the other branch to end")
         }
         Verb::Discard { vm, branch, sure, dry_run } => {
             let (branch, Confirmation { yes, name }) = (Some(branch), sure);
             (
                 vm,
-                FailoverRequest { branch, yes, name, dry_run, ..plain(FailoverAction::Discard) },
+                FailoverRequest { branch, yes, name, dry_run, ..FailoverAction::Discard.into() },
                 "removing the branch",
             )
         }
@@ -293,8 +284,42 @@ async fn carry_out(
         answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await.unwrap_or(answer);
     }
     session.report(&answer, |status| failover_text::summary(&request, &status, is_protected))?;
+    if let Some(wait) =
+        request.wait_seconds.filter(|_| request.action == FailoverAction::Test && session.prints_tables())
+    {
+        show_proof(vm, wait, session).await?;
+    }
     hint_next(answer.shape::<FailoverStatus>()?.next, session);
     Ok(())
+}
+
+/// Waits for the guest agent of a test, if it has one. What it finds does not change the exit code.
+async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
+    let (path, client, begun) = (route(&["vms", &vm.to_string(), "guest"]), session.client().clone(), Instant::now());
+    let asked = async {
+        loop {
+            let guest: GuestStatus =
+                client.send(Method::GET, &path, None::<&()>, Patience::Quick).await.ok()?.shape().ok()?;
+            if !guest.has_agent || guest.proof.is_some() || begun.elapsed() >= wait.duration().min(PROOF) {
+                return Some(guest);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    let Some(GuestStatus { has_agent, proof, console: Some(console) }) =
+        session.wait_for(asked, true, "waiting for the guest agent").await?
+    else {
+        return Ok(());
+    };
+    let found = match proof {
+        Some(proof) => format!("It has booted ({proof})."),
+        None if has_agent => {
+            format!("It is unproven: its guest agent has not answered for {}.", seconds(begun.elapsed().as_secs()))
+        }
+        None => "It is unproven: it has no guest agent. `landfall site drill` also tries its ports.".to_owned(),
+    };
+    let text = Summary::of(found).each("Console: ", [console]).text(&session.console().style);
+    Ok(session.console().data(text.as_bytes())?)
 }
 
 /// Shows the progress until the differences have arrived, and returns whether they have. The agent's own wait ends

@@ -61,7 +61,7 @@ fn position(status: &FailoverStatus) -> String {
         Step::Stopped => format!("{vm} is on {node}, but does not run."),
         Step::Stopping if status.phase == Some(Phase::Leaving) => format!("{name} is moving to the other site."),
         Step::Stopping => format!("{vm} is being stopped on {node}."),
-        Step::Sending | Step::Released => format!("{name} is off here, and is moving to the other site."),
+        Step::Sending | Step::Held | Step::Released => format!("{name} is off here, and is moving to the other site."),
         Step::Recalling => format!("The move of {name} to the other site is being cancelled."),
         Step::Departed => format!("{name} has moved to the other site. Nothing was lost."),
         Step::Completed => format!("The failover of {name} to {node} is final."),

@@ -17,6 +17,7 @@ use landfall_api::shapes::point::{
     CopyProof, PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify,
     RANGES_LISTED,
 };
+use landfall_api::shapes::site::{GuestFiles, PointFiles};
 use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
@@ -51,6 +52,22 @@ pub(crate) enum Verb {
         // Enough for a terabyte at 100 MB/s.
         #[command(flatten)]
         waiting: Waiting<{ 3 * HOUR }>,
+    },
+    /// Lists a file or folder of the guest in a recovery point, or copies it out. It needs `guestfish` on the node that
+    /// receives the replica, whose kernel never mounts the guest's file system.
+    Files {
+        /// The VM's name, its UUID, or the first 8 digits of that.
+        vm: VmSelector,
+        /// The path in the guest, such as /etc/fstab.
+        path: String,
+        /// A folder of that node to copy it into. A folder of the guest becomes a tar archive. Default: it is only listed.
+        dir: Option<PathBuf>,
+        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
+        #[arg(long, value_name = "POINT")]
+        point: Option<u64>,
+        /// The file system that PATH begins at. Default: the guest's root. Example: --file-system /dev/sdb1
+        #[arg(long, value_name = "DEVICE")]
+        file_system: Option<String>,
     },
     /// Shows which bytes of each disk differ between two recovery points, in blocks of 4 KiB.
     Diff {
@@ -92,6 +109,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                     .each("Next: ", is_reading.then_some(wait))
             })
         }
+        Verb::Files { vm, path, dir, point, file_system } => {
+            let request = PointFiles { path, point, file_system, dir: dir.as_deref().map(folder).transpose()? };
+            let path = route(&["vms", &vm.to_string(), "points", "files"]);
+            let answer =
+                session.ask_to_end(Method::POST, &path, Some(&request), None, "reading the guest's files").await?;
+            session.print::<GuestFiles>(&answer)
+        }
         Verb::Diff { vm, from, to, limit } => {
             let path = route(&["vms", &vm.to_string(), "points", "diff"]);
             let request = PointDiff { from, to, limit };
@@ -104,6 +128,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 /// The state of a point, and the nodes on which it is damaged.
 fn state(point: &PointStatus) -> String {
     match point.damaged_at.is_empty() {
+        true if point.kept_at.is_some() => format!("{}, kept", word(&point.state)),
         true => word(&point.state),
         false if point.state == PointState::Damaged => format!("damaged at {}", joined(&point.damaged_at)),
         false => format!("{}, damaged at {}", word(&point.state), joined(&point.damaged_at)),

@@ -6,6 +6,7 @@ use landfall_api::shapes::loss;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
+use landfall_api::shapes::site::{SiteAction, SiteStatus};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
@@ -24,18 +25,21 @@ pub(super) struct Overview {
     pub peers: Vec<PeerStatus>,
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
+    /// An older agent has none.
+    pub site: Option<SiteStatus>,
 }
 
 impl Overview {
     /// Takes less than the ten seconds that monitoring programs allow.
     pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
-        let (cluster, peers, vms, doctor) = tokio::try_join!(
+        let (site, cluster, peers, vms, doctor) = tokio::try_join!(
+            async { Ok(session.fetch("/v1/site").await.ok()) },
             session.fetch("/v1/cluster"),
             session.fetch("/v1/peers"),
             session.fetch("/v1/vms"),
             session.fetch("/v1/doctor?wait_seconds=8")
         )?;
-        Ok(Self { cluster, peers, vms, doctor })
+        Ok(Self { cluster, peers, vms, doctor, site })
     }
 
     /// What the loss of a site would cost now.
@@ -59,7 +63,7 @@ pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), Ended> {
 
 impl ToText for Overview {
     fn text(&self, style: &Style) -> String {
-        let Self { cluster, peers, vms, doctor } = self;
+        let Self { cluster, peers, vms, doctor, site } = self;
         let away = cluster.members.iter().filter(|member| member.state != NodeState::Up);
         let away: Vec<String> = away.map(|member| format!(", {} {}", member.node, word(&member.state))).collect();
         let (all, owner) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
@@ -74,10 +78,12 @@ impl ToText for Overview {
             .fact("peers", joined(&peers))
             .fact("VMs", counted(vms))
             .fact("exposure", self.exposure());
+        let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
         let Some((first, more)) = doctor.shown().split_first() else {
-            return facts.fact("to do", "nothing").text(style);
+            return facts.fact("to do", next.map_or("nothing", |next| &next.sentence)).text(style);
         };
         facts
+            .each("all VMs", next.map(|next| &next.sentence))
             .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)
             .each("also", (!more.is_empty()).then(|| format!("{} more: `landfall doctor`", more.len())))

@@ -15,6 +15,7 @@ use crate::table::word;
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::{
     RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus, replication_target,
 };
@@ -105,11 +106,19 @@ pub(crate) enum Verb {
         /// --recovery-points 4
         #[arg(long, value_name = "COUNT", value_parser = points)]
         recovery_points: Option<RecoveryPoints>,
+        /// When it starts with its site: 1 first, 9 last. A new VM has 5. Either site takes this. Default: unchanged. Example:
+        /// --order 1
+        #[arg(long, value_name = "1..9", value_parser = clap::value_parser!(u8).range(1..=9))]
+        order: Option<u8>,
+        /// The TCP port that shows that it is ready; 0 leaves that to its guest agent. Either site takes this. Default:
+        /// unchanged. Example: --port 5432
+        #[arg(long, value_name = "PORT")]
+        port: Option<u16>,
     },
     /// Ends the replication of a VM. In the primary's cluster, this ends it on both sides; in the replica's cluster,
     /// only there. No file is removed. If the replica's cluster does not answer, replication ends there automatically
     /// once it answers. If the VM runs here after a completed failover and the other site does not answer, the VM
-    /// becomes this cluster's own and keeps running.
+    /// becomes this cluster's own and keeps running. Under `site protect` the VM is exempt until `vm enable`.
     Disable {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
@@ -158,7 +167,7 @@ fn now() -> UnixMillis {
     UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn frequency(text: &str) -> Result<Frequency, Refusal> {
+pub(super) fn frequency(text: &str) -> Result<Frequency, Refusal> {
     // A bare number is seconds.
     let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(duration(text).ok()?.as_secs()).ok());
     let wrong = || Refusal::invalid("frequency", text, "use 5, 15, 30, 300 or 900 seconds, such as 300 or 5m");
@@ -170,7 +179,7 @@ fn target(text: &str) -> Result<PeerName, Refusal> {
     if text.parse::<std::net::IpAddr>().is_ok() { replication_target(text).map(PeerName::Cap) } else { text.parse() }
 }
 
-fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
+pub(super) fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
     // A number too large for its type is as wrong as 25.
     RecoveryPoints::try_from(
         text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "keep from 0 to 24 older points"))?,
@@ -206,13 +215,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let answer = session.ask(Method::PUT, &path, Some(&request), request.wait_seconds, doing).await?;
             session.report(&answer, |detail| enabled(&vm, &request, &detail))
         }
-        Verb::Set { vm, limit, frequency, recovery_points } => {
-            let (path, request) =
-                (at(&vm, &["replication"]), VmSet { frequency_seconds: frequency, recovery_points, limit });
-            let answer = session.ask(Method::PATCH, &path, Some(&request), None, "changing replication").await?;
-            session.report(&answer, |vm: VmDetail| {
-                Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)))
-            })
+        Verb::Set { vm, limit, frequency, recovery_points, order, port } => {
+            set(&vm, VmSet { frequency_seconds: frequency, recovery_points, limit }, BootSet { order, port }, session)
+                .await
         }
         Verb::Disable { vm, waiting } => {
             let path = at(&vm, &["replication"]) + &query(waiting.limit());
@@ -240,6 +245,20 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         }
         Verb::Seed(verb) => super::seed::run(verb, session).await,
     }
+}
+
+async fn set(vm: &VmSelector, request: VmSet, boot: BootSet, session: &mut Session<'_>) -> Result<(), Ended> {
+    if boot != BootSet::default() {
+        let answer = session.ask(Method::PATCH, &at(vm, &["boot"]), Some(&boot), None, "changing the plan").await?;
+        if request == VmSet::default() {
+            return session.print::<VmBoot>(&answer);
+        }
+    }
+    let answer =
+        session.ask(Method::PATCH, &at(vm, &["replication"]), Some(&request), None, "changing replication").await?;
+    session.report(&answer, |vm: VmDetail| {
+        Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)))
+    })
 }
 
 fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {

@@ -118,6 +118,9 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
         .each("bandwidth", bandwidth(vm))
         .each("change sets", vm.statistics.as_ref().and_then(change_sets))
         .each("last test", vm.tested_at)
+        .each("proven", status.proven_at)
+        .each("boot order", status.order.filter(|order| *order != 5))
+        .each("ready at port", status.port)
         .each(
             "disks",
             (!vm.disks.is_empty()).then(|| {

@@ -46,8 +46,9 @@ impl ToText for VmLocation {
 
 impl ToText for Vec<VmStatus> {
     fn text(&self, style: &Style) -> String {
-        let mut table =
-            Table::new(["NAME", "ROLE", "STATE", "HEALTH", "PRIMARY", "REPLICA", "IN SYNC", "LAG", "RPO", "UUID"]);
+        let mut table = Table::new([
+            "NAME", "ROLE", "STATE", "HEALTH", "PRIMARY", "REPLICA", "IN SYNC", "LAG", "RPO", "UUID", "PROVEN",
+        ]);
         for vm in self {
             let is_blank = style.is_brief() && !vm_brief::has_health(vm);
             table.row([
@@ -61,7 +62,12 @@ impl ToText for Vec<VmStatus> {
                 or_dash(vm.lag_seconds.map(seconds)),
                 or_dash(vm.recoverable_rpo_seconds.map(seconds)),
                 vm.uuid.to_string(),
+                or_dash(vm.proven_at.map(|at| format!("{:.10}", at.to_string()))),
             ]);
+        }
+        // Scripts know the other columns, and a site without drills needs no such one.
+        if self.iter().all(|vm| vm.proven_at.is_none()) {
+            table.drop_last_column();
         }
         // A script that reads the rows gets nothing else.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
@@ -161,6 +167,9 @@ fn facts(vm: &VmStatus) -> Facts {
             "recoverable rpo",
             or_dash(vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
         )
+        .each("boot order", vm.order)
+        .each("ready at port", vm.port)
+        .each("proven", vm.proven_at)
         .each("oldest byte read", vm.read_back_at)
         .fact("sent", bytes(vm.sent_bytes))
         .fact("on the wire", bytes(vm.wire_bytes))

@@ -93,6 +93,8 @@ fn example(name: &str) -> String {
         "network_status" => json(&samples::network_status()),
         "network_rule" => json(&samples::network_rule()),
         "failover_plan" => json(&samples::failover_plan()),
+        "site_status" => json(&samples::site_status()),
+        "run_status" => json(&samples::run_status()),
         other => panic!("docs/api.md asks for an example of {other}"),
     }
 }
@@ -111,7 +113,7 @@ fn the_examples_of_the_api_page_are_the_shapes() {
             inside = false;
         }
     }
-    assert_eq!(count, 33, "an example was lost");
+    assert_eq!(count, 35, "an example was lost");
     compare("api.md", &filled);
 }
 
@@ -124,11 +126,11 @@ fn the_routes_of_the_api_page_are_those_that_are_served() {
         .flat_map(code)
         .filter(|code| methods.iter().any(|method| code.starts_with(method)) && code.contains("/v1/"))
         .collect();
-    assert_eq!(routes.len(), 64, "as many as the trait has operations");
+    assert_eq!(routes.len(), 76, "as many as the trait has operations");
     for route in routes {
         let (method, path) = route.split_once(' ').unwrap();
         let path = path.replace("{id}", "000000000000001f").replace("{node}", "r1").replace("{vm}", "web");
-        let path = path.replace("{primary}", "p.contoso.com").replace("{cap}", "p.contoso.com");
+        let path = path.replace("{primary}", "p.contoso.com").replace("{cap}", "p.contoso.com").replace("{run}", "7");
         let client = landfall_api::client::Client::new(agent.socket.clone());
         let asked = agent.runtime.block_on(async {
             if path.ends_with("/watch") || path.ends_with("/events") {

@@ -1,16 +1,22 @@
 //! What a person reads.
 
+use landfall_api::shapes::samples;
+
 use super::*;
+use crate::table::ToText;
 
 #[test]
 fn lists_are_aligned_columns() {
     let agent = Agent::start();
     let vms = "\
-NAME                     ROLE     STATE        HEALTH   PRIMARY         REPLICA         IN SYNC  LAG  RPO  UUID
+NAME                     ROLE     STATE        HEALTH   PRIMARY         REPLICA         IN SYNC  LAG  RPO  UUID                                  PROVEN
 VirtualMachine_Workload  replica  replicating  warning  p1.contoso.com  r2.contoso.com  r1, r2   14s  14s  \
-         6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001
+         6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001  2025-11-22
 ";
     assert_eq!(agent.ask(&["vm", "list"]).out, vms);
+    // Until a site runs drills, its scripts find the UUID in the last column.
+    let unproven = vec![landfall_api::shapes::vm::VmStatus { proven_at: None, ..samples::vm_status() }];
+    assert!(unproven.text(&Style::default()).ends_with("3a51d0a1c001\n"));
     let nodes = "\
 NODE  ID  ROLE   STATE  VM SERVICE  SETTINGS  REPLICAS  FREE     REASON
 r1    1   voter  up     degraded    12        2         5.0 GiB  storage 'default' is full

@@ -15,8 +15,8 @@ use landfall_proto::Refusal;
 use landfall_proto::model::PromotionId;
 
 use super::layout::Layout;
-use super::pins::{FolderLock, Pin, Shared};
-use super::run::{needed, remove_folder, run_name};
+use super::pins::{FolderLock, Retained, Shared};
+use super::run::{needed, own_disks, remove_folder, run_name};
 use super::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 
@@ -26,12 +26,17 @@ const PREFIX: &str = "branch-";
 const KEPT: &str = ".branches-";
 
 /// The branches of a replica, each with what it keeps from being de-listed.
-pub(super) type Branches = BTreeMap<PromotionId, Option<Pin>>;
+pub(super) type Branches = BTreeMap<PromotionId, Option<Retained>>;
 
 /// Finds the branches in a replica's folder and keeps the points that they need.
 pub(super) fn find(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
     let ids = branches_in(shared.layout.folder());
-    ids.into_iter().map(|id| Ok((id, needed(shared, &name(id))?))).collect()
+    ids.into_iter().map(|id| Ok((id, base_of(shared, id)?))).collect()
+}
+
+/// A branch stays for months, so newer points do not wait for the one that it needs.
+fn base_of(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<Retained>, Refusal> {
+    Ok(needed(shared, &name(id))?.map(|point| Retained::new(shared, point)))
 }
 
 fn name(id: PromotionId) -> String {
@@ -96,15 +101,17 @@ impl ReplicaStore {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
         durable::rename(&self.layout().path(&run_name(id, held.test)), &self.layout().path(&name(id)))?;
         durable::sync_folder(self.layout().folder())?;
-        if let Some(held) = self.runs.remove(&id) {
-            self.branches.insert(id, held.pin);
-        }
+        self.branches.insert(id, base_of(&self.shared, id)?);
+        self.runs.remove(&id);
         Ok(())
     }
 
-    /// Keeps what every failover here has written as a branch.
+    /// Keeps what every failover here has written as a branch. One that ran from the VM's own images has nothing.
     pub fn retain_failovers(&mut self) -> Result<(), Refusal> {
-        self.failovers().into_iter().try_for_each(|id| self.retain_branch(id))
+        self.failovers().into_iter().try_for_each(|id| match own_disks(&self.layout().path(&run_name(id, false)))? {
+            Some(own) if own.is_all => self.end_run(id),
+            _ => self.retain_branch(id),
+        })
     }
 
     /// Removes a branch, and lets go of the point that it needs: whether it was here.

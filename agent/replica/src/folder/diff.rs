@@ -58,7 +58,7 @@ pub fn difference(one: &PinnedPoint, other: &PinnedPoint, limit: usize) -> Resul
     Ok(found)
 }
 
-fn disk_difference(
+pub(super) fn disk_difference(
     one: &PinnedPoint,
     other: &PinnedPoint,
     target: &DiskTarget,

@@ -26,7 +26,7 @@ impl ReplicaStore {
             None => return Ok(()),
         };
         let mut read = BTreeSet::new();
-        for file in self.files_of(|point| self.shared.is_pinned(point.sequence)) {
+        for file in self.files_of(|point| self.shared.is_read(point.sequence)) {
             read.extend(chain::chain(self.layout(), &file)?);
         }
         for file in &listed {

@@ -14,6 +14,7 @@
 //!   proofs                          when each point was last read back, what was damaged, how the files looked last
 //!   sweep                           since when every byte was read back, and where that reading goes on
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)
+//!   old-images                      what is known of the images that the VM had here before it left (`old_images`)
 //!   staged.log                      a change set that is being staged or is staged
 //!   applying.log                    one that is being applied
 //!   rewriting                       says that it is applied to the bases themselves
@@ -47,6 +48,7 @@ pub mod leftover;
 pub mod local;
 pub mod manifest;
 mod moved;
+pub mod old_images;
 mod opening;
 pub mod pins;
 pub mod proofs;

@@ -94,6 +94,8 @@ pub(super) struct Shared {
 struct Held {
     /// How many readers each point has.
     pins: BTreeMap<u64, u32>,
+    /// How many branches are based on each point.
+    bases: BTreeMap<u64, u32>,
     /// How many readers want nothing new to come.
     freezes: u32,
     /// How often that was ended over their heads: an earlier wish counts no more.
@@ -121,15 +123,21 @@ impl Shared {
         self.names.write()
     }
 
-    /// Whether a point stays listed and its files as they are: somebody reads it, or will.
+    /// Whether a point stays listed.
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
+        self.is_read(sequence) || self.is_retained(sequence)
+    }
+
+    /// Whether the files of a point stay as they are: somebody reads it, or will.
+    pub(super) fn is_read(&self, sequence: u64) -> bool {
         let read = self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored);
-        read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes)) || self.is_retained(sequence)
+        read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
     }
 
     /// Whether a point stays beside those that retention keeps.
     pub(super) fn is_retained(&self, sequence: u64) -> bool {
-        self.wants.retains(sequence)
+        let is_base = self.held().bases.contains_key(&sequence);
+        is_base || self.wants.retains(sequence)
     }
 
     /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.
@@ -197,5 +205,24 @@ impl Drop for Pin {
         if self.freeze == Some(held.thaws) {
             held.freezes = held.freezes.saturating_sub(1);
         }
+    }
+}
+
+/// Retains the point that a branch is based on, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Retained(Arc<Shared>, u64);
+
+impl Retained {
+    pub(super) fn new(shared: &Arc<Shared>, sequence: u64) -> Self {
+        *shared.held().bases.entry(sequence).or_default() += 1;
+        Self(Arc::clone(shared), sequence)
+    }
+}
+
+impl Drop for Retained {
+    fn drop(&mut self) {
+        let mut held = self.0.held();
+        held.bases.entry(self.1).and_modify(|count| *count -= 1);
+        held.bases.retain(|_, count| *count > 0);
     }
 }

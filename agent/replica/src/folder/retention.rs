@@ -11,6 +11,7 @@ use landfall_proto::Refusal;
 
 use super::chain;
 use super::layout::{LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name};
+use super::manifest::RECOVERY_POINTS_MAX;
 use super::store::{ReplicaStore, list};
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
@@ -26,7 +27,10 @@ impl ReplicaStore {
             self.manifest.points = before;
             return Err(refusal);
         }
-        let keep = usize::from(self.manifest.recovery_points) + 1;
+        // The others give way to retained points, so that chains get no deeper.
+        let retained = self.manifest.points.iter().filter(|point| self.shared.is_retained(point.sequence)).count();
+        let room = usize::from(RECOVERY_POINTS_MAX).saturating_sub(retained);
+        let keep = usize::from(self.manifest.recovery_points).min(room) + 1;
         while let Some(at) = self.next_to_go(keep) {
             let before = self.manifest.points.clone();
             self.manifest.points.remove(at);

@@ -4,6 +4,7 @@
 //!   run-<id>/needs       the number of the point that the images are based on, while they are; it is kept as long
 //!   run-<id>/images/     one image a disk, complete: an overlay over the point, or the whole disk byte for byte
 //!   run-<id>/images.tmp  images that are being made, and begun anew after a crash
+//!   run-<id>/own         the disks that run from the VM's own images instead, or why none does
 //!   run-<id>/network     what its adapters have, once that is decided
 //!   run-<id>/seed.img    what the guest is told of it
 //!   branch-<id>/         what was a run, of a branch that was not kept: see `branch`
@@ -37,6 +38,7 @@ const RUN_PREFIX: &str = "run-";
 /// What the name of the file begins with that says since which promotion the VM's old disks are a point here.
 const TAKEN_PREFIX: &str = "taken-";
 const NEEDS: &str = "needs";
+const OWN: &str = "own";
 const IMAGES: &str = "images";
 /// The end of the name of a run's folder that does not say yet what it needs.
 const BEGUN: &str = ".begun";
@@ -79,7 +81,7 @@ pub(super) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
             remove_folder(&layout.path(&name))?;
         }
         let Some((id, test)) = run_of(&name) else { continue };
-        runs.insert(id, Held { test, pin: needed(shared, &name)? });
+        runs.insert(id, Held { test, pin: needed(shared, &name)?.map(|point| Pin::new(shared, vec![point], false)) });
     }
     Ok(runs)
 }
@@ -93,17 +95,35 @@ pub struct NetworkPlaces {
     pub seed: PathBuf,
 }
 
-/// Keeps the point that the images in a folder are based on, where they are.
-pub(super) fn needed(shared: &std::sync::Arc<Shared>, name: &str) -> Result<Option<Pin>, Refusal> {
+/// The point that the images in a folder are based on, if they are.
+pub(super) fn needed(shared: &Shared, name: &str) -> Result<Option<u64>, Refusal> {
     let needs = shared.layout.path(name).join(NEEDS);
     match fs::read_to_string(&needs) {
         Ok(text) => {
             let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
-            Ok(Some(Pin::new(shared, vec![text.trim().parse().map_err(damaged)?], false)))
+            text.trim().parse().map(Some).map_err(damaged)
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(fault("read", &needs, &error)),
     }
+}
+
+/// Which disks of a VM that has come home run from its own images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct OwnDisks {
+    /// The disks.
+    pub disks: Vec<DiskTarget>,
+    /// Whether the VM has no others.
+    pub is_all: bool,
+    /// Why there are none.
+    pub why_not: Option<String>,
+}
+
+/// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.
+pub(super) fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
+    let path = folder.join(OWN);
+    let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
+    serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))
 }
 
 /// A run whose images are to be made, or are there.
@@ -206,9 +226,11 @@ impl ReplicaStore {
         self.runs.keys().copied().collect()
     }
 
-    /// De-lists every other point: the failover to this one is final.
+    /// De-lists every other point but the retained ones: the failover to this one is final.
     pub fn retain_only(&mut self, sequence: u64) -> Result<(), Refusal> {
-        if self.manifest.points.len() == 1 && self.manifest.point(sequence).is_some() {
+        let shared = std::sync::Arc::clone(&self.shared);
+        let stays = |point: &PointEntry| point.sequence == sequence || shared.is_retained(point.sequence);
+        if self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some() {
             return Ok(());
         }
         if self.manifest.point(sequence).is_none() {
@@ -216,7 +238,7 @@ impl ReplicaStore {
         }
         self.drop_staged()?;
         let before = self.manifest.clone();
-        self.manifest.points.retain(|point| point.sequence == sequence);
+        self.manifest.points.retain(stays);
         self.manifest.elsewhere.clear();
         if let Err(refusal) = self.save() {
             self.manifest = before;
@@ -245,6 +267,27 @@ impl RunFolder {
         self.point.entry().disk(target).is_some()
     }
 
+    /// The point that it begins with.
+    pub fn point(&self) -> &PinnedPoint {
+        &self.point
+    }
+
+    /// Which disks run from the VM's own images, once that is decided.
+    pub fn own_disks(&self) -> Result<Option<OwnDisks>, Refusal> {
+        own_disks(&self.folder)
+    }
+
+    /// Decides that for good, before any image is made.
+    pub fn record_own_disks(&self, own: &OwnDisks) -> Result<(), Refusal> {
+        let path = self.folder.join(OWN);
+        durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
+    }
+
+    /// Where the ports are recorded by which a test's adapters reach the test network.
+    pub fn switch_ports(&self) -> PathBuf {
+        self.folder.join("switch")
+    }
+
     /// Whether the images are there.
     pub fn is_made(&self) -> bool {
         self.folder.join(IMAGES).exists()
@@ -263,8 +306,8 @@ impl RunFolder {
         let making = durable::temporary(&self.folder.join(IMAGES));
         remove_folder(&making)?;
         fs::create_dir(&making).map_err(|error| fault("create", &making, &error))?;
-        let mut done = 0;
-        for disk in &self.point.entry().disks {
+        let (own, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
+        for disk in self.point.entry().disks.iter().filter(|disk| !own.contains(&disk.target)) {
             let raw = raw(&disk.target);
             let path = image_in(&making, &disk.target, raw);
             if raw {

@@ -365,7 +365,7 @@ impl ReplicaStore {
 
     /// Removes the replica and all its points. Refused while anything reads it.
     pub fn destroy(self) -> Result<(), Refusal> {
-        if self.shared.has_pins() {
+        if self.shared.has_pins() || self.branches.values().any(Option::is_some) {
             return Err(Refusal::new(Class::Refused, "point_in_use", "a recovery point of the replica is being read")
                 .remedy("wait for the export, copy or test that reads it, or stop it"));
         }

@@ -34,7 +34,10 @@ const READS_AHEAD: usize = 4;
 const STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
 const REQUEST: u32 = 0x2560_9513;
 const READ: u16 = 0;
+const WRITE: u16 = 1;
 const DISCONNECT: u16 = 2;
+const FLUSH: u16 = 3;
+const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
 /// `NBD_STATE_ZERO`: the bytes are zeroes, whether or not they take room.
 const IS_ZERO: u32 = 2;
@@ -84,6 +87,9 @@ struct Seen {
     runs: Vec<(u64, bool)>,
 }
 
+/// A command, and the offset and length that it is about.
+type Head = (u16, u64, u32);
+
 impl Link {
     /// Takes in answers until the connection ends or says something that is no answer.
     fn listen(&self) {
@@ -123,7 +129,7 @@ impl Link {
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
-    fn ask(&self, command: u16, offset: u64, length: u32, request: Request) -> io::Result<Receiver<Request>> {
+    fn ask(&self, (command, offset, length): Head, data: &[u8], request: Request) -> io::Result<Receiver<Request>> {
         let (answer, answered) = channel();
         let mut next = self.next.lock();
         *next += 1;
@@ -135,6 +141,7 @@ impl Link {
             open.requests.insert(*next, (request, answer));
         }
         (&self.stream).write_all(&message(command, *next, offset, length))?;
+        (&self.stream).write_all(data)?;
         Ok(answered)
     }
 }
@@ -172,8 +179,8 @@ impl Nbd {
         self.agreed.bytes
     }
 
-    fn ask(&self, command: u16, offset: u64, length: u32, request: Request) -> Result<Receiver<Request>, Refusal> {
-        self.link.ask(command, offset, length, request).map_err(|error| {
+    fn ask(&self, head: Head, data: &[u8], request: Request) -> Result<Receiver<Request>, Refusal> {
+        self.link.ask(head, data, request).map_err(|error| {
             self.link.end(error.to_string());
             fault(&self.export, &error.to_string())
         })
@@ -200,7 +207,7 @@ impl Nbd {
         for part in buffer.chunks_mut(READ_BYTES) {
             while at < end && asked.len() < READS_AHEAD {
                 let length = (end - at).min(READ_BYTES as u64);
-                asked.push_back(self.ask(READ, at, length as u32, Request::read(at, length as u32))?);
+                asked.push_back(self.ask((READ, at, length as u32), &[], Request::read(at, length as u32))?);
                 at += length;
             }
             let Some(answer) = asked.pop_front() else { break };
@@ -212,13 +219,26 @@ impl Nbd {
         Ok(())
     }
 
+    /// Writes `data` at `offset`, or `length` zeroes. A piece of a disk is short enough for one request.
+    pub fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
+        let length = u32::try_from(length).map_err(|_| fault(&self.export, "a write is too long"))?;
+        let command = if data.is_some() { WRITE } else { WRITE_ZEROES };
+        *self.seen.lock() = Seen::default();
+        self.answer(&self.ask((command, offset, length), data.unwrap_or_default(), Request::change())?).map(drop)
+    }
+
+    /// Makes what was written durable.
+    pub fn flush(&self) -> Result<(), Refusal> {
+        self.answer(&self.ask((FLUSH, 0, 0), &[], Request::change())?).map(drop)
+    }
+
     /// The extents of context `number` from `offset` on; never none.
     fn extents(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
         let length = (self.agreed.bytes - offset).min(STATUS_BYTES) as u32;
-        let answer = self.ask(BLOCK_STATUS, offset, length, Request::status(offset, length))?;
+        let answer = self.ask((BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
         let found = match self.answer(&answer)? {
             Found::Status(contexts) => contexts.into_iter().find(|(context, _)| *context == number),
-            Found::Bytes(..) => None,
+            Found::Bytes(..) | Found::Done => None,
         };
         let extents = found.map(|(_, extents)| extents).filter(|extents| !extents.is_empty());
         extents.ok_or_else(|| fault(&self.export, "the server's answer lacks a context that it has offered"))

@@ -44,6 +44,8 @@ pub(super) enum Found {
     Bytes(Vec<u8>, Vec<Range<u32>>),
     /// The extents of each context, by its number.
     Status(Vec<(u32, Extents)>),
+    /// Nothing: a write or a flush is done.
+    Done,
 }
 
 fn nonsense<T>(what: impl Into<String>) -> io::Result<T> {
@@ -77,6 +79,11 @@ impl Request {
     /// For how the bytes at `offset` are stored.
     pub fn status(offset: u64, length: u32) -> Self {
         Self { offset, length, found: Found::Status(Vec::new()), failed: None }
+    }
+
+    /// For a command that changes the disk.
+    pub fn change() -> Self {
+        Self { offset: 0, length: 0, found: Found::Done, failed: None }
     }
 
     /// Takes in one chunk of an answer.
@@ -180,6 +187,9 @@ pub(super) fn receive(
         SIMPLE => {
             let (error, handle) = (number32(stream)?, number64(stream)?);
             let mut request = find(handle)?;
+            if error == 0 && request.found == Found::Done {
+                return Ok((handle, request, true));
+            }
             if error == 0 || matches!(request.found, Found::Bytes(..)) {
                 return nonsense("a simple reply that has no content");
             }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::durable::fault;
 use super::nbd::{self, Export, Nbd};
-use super::{Image, ImageFormat, qcow2};
+use super::{Image, ImageFormat, Readable, Run, qcow2};
 
 /// The program that serves an image.
 pub const QEMU_NBD: &str = "qemu-nbd";
@@ -33,9 +33,13 @@ pub fn is_needed(path: &Path, format: ImageFormat) -> bool {
 
 /// An image as QEMU's programs take it: as JSON, in which a path stays a path. They leave it unlocked.
 pub fn file_name(path: &Path, format: ImageFormat) -> String {
+    described(path, format, true)
+}
+
+fn described(path: &Path, format: ImageFormat, is_shared: bool) -> String {
     let driver = if is_device(path) { "host_device" } else { "file" };
     let file = json!({ "driver": driver, "filename": path.to_string_lossy() });
-    format!("json:{}", json!({ "driver": format.word(), "force-share": true, "file": file }))
+    format!("json:{}", json!({ "driver": format.word(), "force-share": is_shared, "file": file }))
 }
 
 /// One of QEMU's programs cannot be run.
@@ -78,20 +82,24 @@ pub(super) struct Server(Child);
 impl Server {
     /// Serves `image`, and connects to it.
     pub(super) fn open(image: &Image) -> Result<(Nbd, Self), Refusal> {
+        let mut command = Command::new(QEMU_NBD);
+        command.arg("--read-only").arg(file_name(&image.path, image.format)).stdin(Stdio::null());
+        Self::serve(command, image, nbd::DEADLINE)
+    }
+
+    fn serve(mut command: Command, image: &Image, deadline: Duration) -> Result<(Nbd, Self), Refusal> {
         let mut private = tempfile::Builder::new();
         private.prefix("landfall-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
         let folder = private.tempdir().map_err(|error| fault("create a folder in", &std::env::temp_dir(), &error))?;
         let export = Export { socket: folder.path().join("nbd"), name: image.target.to_string(), changed: None };
-        let mut command = Command::new(QEMU_NBD);
-        command.args(["--read-only", "--export-name", &export.name, "--socket"]).arg(&export.socket);
-        command.arg(file_name(&image.path, image.format));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.args(["--export-name", &export.name, "--socket"]).arg(&export.socket);
+        command.stdout(Stdio::null()).stderr(Stdio::piped());
         let mut server = Self(command.spawn().map_err(|error| missing(QEMU_NBD, &error))?);
         let mut said = String::new();
         for _ in 0..POLLS {
             // It listens before it opens the image, and ends if that fails.
             let listened = export.socket.exists();
-            match Nbd::open(&export, nbd::DEADLINE) {
+            match Nbd::open(&export, deadline) {
                 Ok(view) => return Ok((view, server)),
                 Err(_) if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
                 Err(refusal) if listened => said = refusal.message + "\n",
@@ -109,5 +117,57 @@ impl Drop for Server {
     fn drop(&mut self) {
         _ = self.0.kill();
         _ = self.0.wait();
+    }
+}
+
+/// How long a flush may take: it waits for all that was written before.
+const WRITE_DEADLINE: Duration = Duration::from_secs(600);
+
+/// Runs its arguments, and ends them once its input ends. A server that nobody has connected to yet would otherwise
+/// outlive a killed agent, and keep the image locked.
+const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0; (read -r _ <&3; kill $$) >/dev/null 2>&1 & exec "$@""#;
+
+/// An image that is open for writing, under QEMU's exclusive lock.
+pub(crate) struct Writable {
+    disk: Nbd,
+    server: Server,
+}
+
+impl Writable {
+    pub(crate) fn open(image: &Image) -> Result<Self, Refusal> {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());
+        command.arg(described(&image.path, image.format, false));
+        Server::serve(command, image, WRITE_DEADLINE).map(|(disk, server)| Self { disk, server })
+    }
+
+    /// Writes `data` at `offset`, or `length` zeroes.
+    pub(crate) fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
+        self.disk.write_at(offset, length, data)
+    }
+
+    pub(crate) fn flush(&self) -> Result<(), Refusal> {
+        self.disk.flush()
+    }
+
+    /// Lets the server end in order, so that it saves the bitmaps of other programs.
+    pub(crate) fn close(self) {
+        let Self { disk, mut server } = self;
+        drop(disk);
+        _ = server.0.wait();
+    }
+}
+
+impl Readable for Writable {
+    fn bytes(&self) -> u64 {
+        self.disk.bytes()
+    }
+
+    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+        self.disk.run_at(offset, max)
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
+        self.disk.read_at(offset, buffer)
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
                 .remedy("no action is needed: this is retried automatically"),
         );
     }
-    state.vm(replica.vm.id).promotion.map(|_| {
+    (state.vm(replica.vm.id).is_failed_over() || state.site.awaits_start(replica.vm.id)).then(|| {
         Refusal::new(
             Class::Refused,
             Code::FailedOver.word(),

@@ -124,9 +124,7 @@ impl Receiver {
             }
             DataRequest::End { extents } => {
                 // The last moment for a pause: a set that is staged whole bars moves and copies until it is applied.
-                if let Some(refusal) = super::barred::stopped(&self.replica(admitted)?) {
-                    return Err(refusal);
-                }
+                self.check(admitted, true)?;
                 let begun = Instant::now();
                 passing.end(extents);
                 store.finish(epochs, extents)?;

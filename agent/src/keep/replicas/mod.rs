@@ -149,9 +149,11 @@ impl Replicas {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
         let wants = Arc::new(Committed::of(&self.node, vm, self.pulse(vm)));
-        blocking(move || match acknowledged {
-            true => ReplicaStore::open_acknowledged(&folder, vm, wants),
-            false => ReplicaStore::open_wanted(&folder, vm, wants),
+        blocking(move || {
+            let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
+            let store = open(&folder, vm, wants.clone())?;
+            _ = wants.opened_with.set(store.manifest().newest().map_or(0, |newest| newest.sequence));
+            Ok(store)
         })
         .await
     }

@@ -1,10 +1,12 @@
-//! Protects the point that a committed failover will read, until it is pinned, and that of a replaced primary.
+//! Protects the point that a committed failover will read, until it is pinned, kept points, and that of a
+//! replaced primary.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Level;
+use landfall_proto::model::RunStep;
 use landfall_proto::seam::Clock;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
@@ -26,11 +28,20 @@ pub(super) struct Committed {
     vm: VmId,
     since: Instant,
     pulse: Pulse,
+    /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
+    pub(super) opened_with: OnceLock<u64>,
 }
 
 impl Committed {
     pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse) -> Self {
-        Self { consensus: node.consensus.clone(), clock: Arc::clone(&node.outside.clock), vm, since: node.since, pulse }
+        Self {
+            consensus: node.consensus.clone(),
+            clock: Arc::clone(&node.outside.clock),
+            vm,
+            since: node.since,
+            pulse,
+            opened_with: OnceLock::new(),
+        }
     }
 }
 
@@ -42,11 +53,18 @@ impl Wants for Committed {
         let state = self.consensus.state();
         let tested = state.vm(self.vm).test.map(|test| test.point.sequence);
         let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
-        tested == Some(sequence) || promoted == Some(sequence)
+        let waiting = state.site.run_of(self.vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
+        let planned = waiting.and_then(|(_, row)| row.progress.point).map(|point| point.sequence);
+        [tested, promoted, planned].contains(&Some(sequence))
     }
 
     fn retains(&self, sequence: u64) -> bool {
         let state = self.consensus.state();
+        let may_be_kept =
+            !self.consensus.has_caught_up() && self.opened_with.get().is_none_or(|newest| sequence <= *newest);
+        if may_be_kept || state.site.kept(self.vm, sequence).is_some() {
+            return true;
+        }
         let mut replaced = state.replaced.get(&self.vm).into_iter().flatten();
         replaced.any(|(point, at)| *point == sequence && take_over::is_retained(*at, self.clock.wall()))
     }

@@ -17,7 +17,7 @@ pub async fn set(control: &Parts, vm: &VmSelector, request: VmSet) -> Result<VmD
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
         return Err(Refusal::new(Class::Usage, "nothing_to_set", "no option to change is given")
             .field("limit")
-            .remedy("give --limit, --frequency or --recovery-points"));
+            .remedy("give --limit, --frequency, --recovery-points, --order or --port"));
     }
     let id = sent_from_here(control, vm).await?;
     let state = control.node.state();

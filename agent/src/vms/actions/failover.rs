@@ -168,6 +168,10 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
             prepare_replica(control, &state, vm, request, &mut prepared).await;
+            if let Some(replica) = state.replicas.get(&vm).filter(|_| request.action == FailoverAction::Unplanned) {
+                primary::ask(control, &state, replica, request.force, &mut prepared).await;
+                prepared.choice.if_died.take_if(|_| state.level < Level(4));
+            }
         }
         FailoverAction::Planned => {
             let Prepared { plan, blockers, .. } = &mut prepared;
@@ -245,10 +249,26 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
         }
         Err(refusal) => prepared.blockers.push(refusal),
     }
-    if request.action == FailoverAction::Unplanned {
-        primary::ask(control, state, replica, request.force, prepared).await;
-        prepared.choice.if_died.take_if(|_| state.level < Level(4));
+}
+
+/// All that stands in the way of a verb.
+pub(crate) async fn blockers(control: &Parts, vm: VmId, action: FailoverAction) -> Vec<Refusal> {
+    Box::pin(prepare(control, vm, &action.into())).await.blockers
+}
+
+/// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already.
+pub(crate) async fn step_of_run(control: &Parts, vm: VmId, request: &FailoverRequest) -> Result<FailoverStep, Refusal> {
+    let state = control.node.state();
+    let mut prepared = blank(control, &state, vm, request);
+    prepare_replica(control, &state, vm, request, &mut prepared).await;
+    if let Some(blocker) = prepared.blockers.first() {
+        return Err(blocker.clone());
     }
+    if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
+        sound::prove(control, vm, member, point, request).await?;
+    }
+    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(control, site, &mut prepared));
+    verb::step(&control.node.state().vm(vm), request.action, &prepared.choice)
 }
 
 fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {

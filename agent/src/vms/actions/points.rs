@@ -53,7 +53,8 @@ async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Poin
         if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
         }
-        PointStatus { damaged_at: nodes(true), ..point.into() }
+        let kept_at = state.site.kept(id, point.sequence).map(|kept| kept.at.into());
+        PointStatus { damaged_at: nodes(true), kept_at, ..point.into() }
     };
     points.into_iter().map(show).collect()
 }

@@ -103,7 +103,7 @@ fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
 }
 
 /// Lets `member` read a point back, and waits until it is through, or `wait` is over; says how far it is.
-async fn prove(
+pub(crate) async fn prove(
     control: &Parts,
     vm: VmId,
     member: MemberId,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
-use landfall_proto::level::Since;
+use landfall_proto::level::{Form, Since};
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Command, Frequency, Outcome, Replica, VmSpec};
+use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::check_start;
 use tokio::time::{Instant, sleep, timeout};
@@ -192,7 +192,7 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
     let node = &control.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
-    let named = committed_names(&state).get(&id).cloned().unwrap_or_default();
+    let mut named = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
     if let Some(primary) = state.primaries.get(&id) {
         let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
@@ -213,6 +213,9 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
+    } else if state.site.protection.is_some() {
+        node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
+        named = vm.to_string();
     } else {
         return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated")).field("vm"));
     }

@@ -56,7 +56,7 @@ fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
     let (role, phase) = if is_test { (VmRole::Test, Phase::Test) } else { (VmRole::Primary, Phase::Unprotected) };
     let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| fault.is_none() && !is_test);
     let view = View { verdict: health::of_idle(id, fault), phase, next };
-    VmStatus { primary_host: Some(host.to_string()), ..blank(&vm.vm, role, view) }
+    VmStatus { primary_host: Some(host.to_string()), ..blank(state, &vm.vm, role, view) }
 }
 
 /// One VM, if it is replicated. `is_down`: an operator considers it down, whatever the nodes report.
@@ -76,8 +76,12 @@ fn receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option<String> 
     Some(format!("{node} ({})", member.data))
 }
 
-fn blank(vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
+fn blank(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
+    let boot = state.vm(vm.id).peer().map(|_| state.site.boot(vm.id));
     VmStatus {
+        order: boot.map(|boot| boot.order),
+        port: boot.and_then(|boot| boot.port),
+        proven_at: state.site.proven.get(&vm.id).map(|proven| proven.at.into()),
         uuid: vm.id,
         name: vm.name.to_string(),
         role,
@@ -148,7 +152,7 @@ pub(crate) async fn primary_status(
             frozen_micros: sender.reading.0.frozen_micros,
             pending_bytes: sender.in_flight.map_or(0, |flight| flight.bytes),
         }),
-        ..blank(&primary.vm, VmRole::Primary, view(state, &vm, &reports, verdict))
+        ..blank(state, &primary.vm, VmRole::Primary, view(state, &vm, &reports, verdict))
     };
     (status, sender)
 }
@@ -210,7 +214,7 @@ async fn replica_status(
             .filter_map(|point| point.verified_at)
             .max()
             .map(Into::into),
-        ..blank(&replica.vm, VmRole::Replica, view(state, &vm, &reports, verdict))
+        ..blank(state, &replica.vm, VmRole::Replica, view(state, &vm, &reports, verdict))
     };
     (status, holder)
 }

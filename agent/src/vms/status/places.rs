@@ -19,7 +19,7 @@ const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 /// What one node said, or why it said nothing.
 type NodeFiles = (NodeName, Result<VmFiles, String>);
 
-async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
+pub(crate) async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
     if member.id == control.node.me {
         return Ok(control.replicas.files_of(vm).await);
     }

@@ -16,6 +16,7 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
     VmService,
 };
+use crate::site::{FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 
 /// How long answers from memory may take.
 const LOOK_WAIT: Duration = Duration::from_secs(2);
@@ -26,6 +27,9 @@ const WRITE_WAIT: Duration = Duration::from_secs(10);
 const RUN_WAIT: Duration = Duration::from_secs(30);
 /// How long a freeze may take: it first syncs what the VM has written.
 const FREEZE_WAIT: Duration = Duration::from_secs(60);
+
+/// How long it may take to copy a file out of a guest.
+const FILES_WAIT: Duration = Duration::from_secs(6 * 3600);
 
 const NOTHING: Option<&()> = None;
 
@@ -45,6 +49,15 @@ impl Remote {
 /// Whether a service has no such route because it is of an older version: it outlives the agent that was updated.
 fn is_older(refusal: &Refusal) -> bool {
     refusal.class == Class::NotFound && refusal.field.as_deref() == Some("route")
+}
+
+/// Says what helps if the service is too old for a call that cannot be left out.
+fn explained(refusal: Refusal) -> Refusal {
+    if !is_older(&refusal) {
+        return refusal;
+    }
+    Refusal::new(Class::Refused, "older_version", "this node's VM service still runs an older version")
+        .remedy("restart it, which no VM notices: `systemctl restart landfall-vms`")
 }
 
 fn millis(hold: Duration) -> u64 {
@@ -182,6 +195,29 @@ impl VmService for Remote {
             Err(refusal) if is_older(&refusal) => Ok(Vec::new()),
             answer => answer.map(|list: wire::NoteList| list.notes),
         }
+    }
+
+    async fn resources(&self) -> Result<Resources, Refusal> {
+        match self.socket.call(Method::GET, wire::RESOURCES, NOTHING, LOOK_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(Resources::default()),
+            answer => answer,
+        }
+    }
+
+    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
+        match self.socket.call(Method::POST, &vm_route(wire::GUEST, vm), Some(asked), RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(Guest::default()),
+            answer => answer,
+        }
+    }
+
+    async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
+        let route = vm_route(wire::RESERVATION, vm);
+        self.socket.call(Method::PUT, &route, Some(reservation), RUN_WAIT).await.map_err(explained)
+    }
+
+    async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+        self.socket.call(Method::POST, wire::FILES, Some(asked), FILES_WAIT).await.map_err(explained)
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

@@ -88,6 +88,10 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::INSTANT, post(instant))
         .route(wire::NOTES, get(notes))
         .route(wire::OBSTACLES, get(obstacles))
+        .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
+        .route(wire::GUEST, post(guest))
+        .route(wire::RESERVATION, put(reserve_images))
+        .route(wire::FILES, post(files))
         .route(wire::THAW, post(thaw))
         .route(wire::SETTINGS, put(apply_settings))
         .route(wire::STORAGE, get(storage))
@@ -232,6 +236,18 @@ async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: By
 
 async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Answer<NoteList> {
     Answer(async { service.obstacles(vm.parse()?).await.map(|notes| NoteList { notes }) }.await)
+}
+
+async fn guest(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
+    Answer(async { service.guest(vm.parse()?, &body(&bytes)?).await }.await)
+}
+
+async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
+    Answer(async { service.reserve_images(vm.parse()?, &body(&bytes)?).await }.await)
+}
+
+async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {
+    Answer(async { service.files(&body(&bytes)?).await }.await)
 }
 
 async fn abilities(State(service): Service) -> Answer<Abilities> {

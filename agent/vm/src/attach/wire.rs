@@ -56,6 +56,14 @@ pub const INSTANT: &str = "/v1/vms/{vm}/instant";
 pub const NOTES: &str = "/v1/notes";
 /// The VM service: GET gives [`NoteList`]. An older one lacks the route.
 pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
+/// The VM service: GET gives [`Resources`](crate::site::Resources). An older one lacks this route and the next three.
+pub const RESOURCES: &str = "/v1/resources";
+/// The VM service: POST of a [`GuestQuestion`](crate::site::GuestQuestion) gives a [`Guest`](crate::site::Guest).
+pub const GUEST: &str = "/v1/vms/{vm}/guest";
+/// The VM service: PUT of a [`Reservation`](crate::site::Reservation).
+pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
+/// The VM service: POST of a [`FilesQuestion`](crate::site::FilesQuestion) gives [`FoundFiles`](crate::site::FoundFiles).
+pub const FILES: &str = "/v1/files";
 /// The VM service: POST gives [`Thawed`](crate::service::Thawed). The body is empty, or a [`ThawBody`].
 pub const THAW: &str = "/v1/freezes/{freeze}/thaw";
 /// The VM service: PUT of [`SettingsView`].

@@ -34,6 +34,10 @@ pub struct Testing {
     pub hold_read_back: bool,
     /// This node dials no other site where it has heard it.
     pub never_call_back: bool,
+    /// A minute lasts this long where a run waits for a guest, or the rule for a new VM.
+    pub minute: Option<Duration>,
+    /// A day of kept points and of the history lasts this long.
+    pub day: Option<Duration>,
 }
 
 impl Testing {
@@ -47,6 +51,8 @@ impl Testing {
             drop_moved_notices: section.boolean("drop_moved_notices").unwrap_or(false),
             hold_read_back: section.boolean("hold_read_back").unwrap_or(false),
             never_call_back: section.boolean("never_call_back").unwrap_or(false),
+            minute: section.integer("minute_ms", INTERVAL_MS).map(Duration::from_millis),
+            day: section.integer("day_ms", INTERVAL_MS).map(Duration::from_millis),
             lease: section.integer("lease_ms", LEASE_MS).map(Duration::from_millis),
             gossip: Pace {
                 round: section.integer("gossip_ms", GOSSIP_MS).map_or(usual.round, Duration::from_millis),
@@ -64,6 +70,16 @@ impl Testing {
     pub fn timing(&self) -> Timing {
         let lease = self.lease.and_then(|lease| u64::try_from(lease.as_millis()).ok());
         lease.map_or(Timing::STANDARD, Timing::of_lease)
+    }
+
+    /// How long a minute of waiting for a guest or a new VM lasts, in milliseconds.
+    pub fn minute_ms(&self) -> u64 {
+        self.minute.map_or(60_000, |minute| minute.as_millis() as u64)
+    }
+
+    /// How long a day of kept points and of the history lasts, in milliseconds.
+    pub fn day_ms(&self) -> u64 {
+        self.day.map_or(86_400_000, |day| day.as_millis() as u64)
     }
 
     /// One line that says what is not as in production; `None` where everything is.
@@ -84,6 +100,8 @@ impl Testing {
         if self.never_call_back {
             parts.push("other sites are dialled only where they are listed".to_owned());
         }
+        parts.extend(self.minute.map(|minute| format!("a minute of waiting lasts {} ms", minute.as_millis())));
+        parts.extend(self.day.map(|day| format!("a day lasts {} ms", day.as_millis())));
         if let Some(lease) = self.lease {
             parts.push(format!("a cluster founded here has a lease of {} ms", lease.as_millis()));
         }

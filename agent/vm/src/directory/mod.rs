@@ -14,6 +14,7 @@ mod folders;
 pub(crate) mod foreign;
 mod freeze;
 mod group;
+mod homecoming;
 mod image_lock;
 mod instant;
 mod launch;
@@ -58,9 +59,10 @@ use self::vm::Vm;
 use crate::aside::blocking;
 use crate::config::StorageConfig;
 use crate::service::{
-    FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Thawed, VmReport, VmRole, VmService,
-    VmState,
+    FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
+    VmService, VmState,
 };
+use crate::site::{Reservation, Resources, VmResources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
 pub use crate::vm_path::service_socket;
@@ -278,6 +280,31 @@ impl VmService for Directory {
         let shown = blocking(move || inner.register(&registration)).await?;
         drop(scans);
         if shown { Ok(()) } else { self.inner.scan().await }
+    }
+
+    async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        if terms.own_disks.is_empty() {
+            return self.register(registration).await;
+        }
+        let (inner, registration, terms) = (self.inner.clone(), registration.clone(), terms.clone());
+        blocking(move || inner.register_at_home(&registration, &terms)).await?;
+        self.inner.scan().await
+    }
+
+    async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
+        let (inner, reservation) = (self.inner.clone(), reservation.clone());
+        blocking(move || inner.reserve_images(vm, &reservation)).await
+    }
+
+    async fn resources(&self) -> Result<Resources, Refusal> {
+        let inner = self.inner.clone();
+        let of = |vm: &Arc<Vm>| VmResources {
+            vm: vm.id,
+            memory: vm.core.lock().file.memory,
+            processors: 0,
+            networks: Vec::new(),
+        };
+        blocking(move || Ok(Resources::of_this_host(inner.vms().iter().map(of).collect()))).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {

@@ -8,7 +8,7 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use super::vm::Vm;
-use super::{Inner, durable, launch, unreadable, vm_file, written};
+use super::{Inner, durable, homecoming, launch, unreadable, vm_file, written};
 use crate::service::{Registration, VmRole};
 
 impl Inner {
@@ -32,6 +32,9 @@ impl Inner {
                  copy a new uuid",
             ));
         }
+        let at_home = self.vms().into_iter().filter(|vm| vm.id == id && vm.shown().role == VmRole::FailedOver);
+        let at_home: Vec<PathBuf> = at_home.map(|vm| vm.core.lock().folder.clone()).collect();
+        at_home.iter().try_for_each(|folder| homecoming::withdraw(folder))?;
         let text = written::replica(registration)?;
         let folder = self.replica_folder(id);
         let failed = |error: std::io::Error| unreadable(&folder.display().to_string(), &error);
@@ -43,7 +46,7 @@ impl Inner {
         }
         durable::make_folder(&folder).map_err(failed)?;
         durable::replace_whole(&file, text.as_bytes()).map_err(failed)?;
-        Ok(self.take_in_replica(&folder))
+        Ok(at_home.is_empty() && self.take_in_replica(&folder))
     }
 
     /// Writes the file of a failed-over VM as that of one of this node's own.
@@ -54,6 +57,7 @@ impl Inner {
         let core = found.core.lock();
         match core.file.role {
             VmRole::Primary => Ok(()),
+            VmRole::FailedOver if homecoming::restore(&core.folder)? => Ok(()),
             VmRole::FailedOver => {
                 let text = written::own(id, &core.file)?;
                 durable::replace(&core.folder.join(vm_file::VM_FILE), text.as_bytes())

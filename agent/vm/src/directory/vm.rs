@@ -249,7 +249,8 @@ impl Vm {
         inner.home.check()?;
         let mut core = self.core.lock();
         self.end_processes(inner, &mut core)?;
-        if core.twin.is_none() {
+        // A VM that has come home is in another folder by now.
+        if core.twin.is_none() && inner.ledger.get(core.id).is_some_and(|entry| entry.folder == core.folder) {
             inner.ledger.set(core.id, None)?;
         }
         tracing::info!(vm = %core.id, folder = %core.folder.display(), "a VM's folder was removed");
@@ -269,6 +270,7 @@ impl Vm {
     }
 
     fn launch(&self, inner: &Inner, core: &mut Core) -> Result<(), Refusal> {
+        inner.refuse_reserved(&core.file)?;
         let before = core.desired;
         core.renumber(inner);
         // Before anything can write: whoever has read the disks learns that they may change.

@@ -66,6 +66,8 @@ pub(super) struct VmFile {
     pub adapters: Vec<Adapter>,
     /// The seed image of its guest, absolute.
     pub seed: Option<PathBuf>,
+    /// The memory that its command takes, in bytes; 0 if the file does not say.
+    pub memory: u64,
 }
 
 impl VmFile {
@@ -91,6 +93,7 @@ impl VmFile {
             disks: Vec::new(),
             adapters: Vec::new(),
             seed: None,
+            memory: 0,
         }
     }
 
@@ -161,7 +164,8 @@ fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
         }
     }
     let (disks, seed) = (disks(folder, top, role), seed(folder, top, role));
-    VmFile { id, name, role, command, disks, adapters: adapters(top), seed }
+    let memory = top.integer("memory_mib", 1..=1 << 30).unwrap_or_default() << 20;
+    VmFile { id, name, role, command, disks, adapters: adapters(top), seed, memory }
 }
 
 fn command(top: &Section<'_, '_>, role: VmRole) -> Vec<String> {

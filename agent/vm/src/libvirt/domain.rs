@@ -14,6 +14,10 @@ use super::marks::{self, Recorded};
 use super::replicas::role::Role;
 use super::replicas::{addresses, is_seed};
 use crate::service::VmRole;
+use crate::site::VmResources;
+
+/// The name of the channel of QEMU's guest agent.
+const AGENT: &str = "org.qemu.guest_agent.0";
 
 /// A VM as libvirt describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +38,10 @@ pub(super) struct Domain {
     pub bound: Vec<String>,
     /// Whether it has memory whose content outlives it.
     pub nvdimm: bool,
+    /// What it takes of its host.
+    pub resources: VmResources,
+    /// Whether it has a channel for QEMU's guest agent.
+    pub has_agent: bool,
     /// The instants that are remembered.
     pub marks: Vec<Recorded>,
 }
@@ -97,8 +105,15 @@ impl Domain {
         let mut disks: Vec<Disk> = of_kind("disk").filter_map(disk).collect();
         disks.sort_by(|a, b| a.target.cmp(&b.target));
         let given = addresses::read(root);
+        // libvirt prints memory in KiB.
+        let number = |name| text(root, name).and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or_default();
+        let (memory, processors) = (number("memory").saturating_mul(1024), number("vcpu") as u32);
+        let (id, networks) = (uuid.parse()?, of_kind("interface").map(network).collect());
+        let is_agent = |channel| child(channel, "target").and_then(|target| target.attribute("name")) == Some(AGENT);
         Ok(Self {
-            id: uuid.parse()?,
+            id,
+            resources: VmResources { vm: id, memory, processors, networks },
+            has_agent: of_kind("channel").any(is_agent),
             name: text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role: Role::of(root).map_or(VmRole::Primary, |role| role.part),
@@ -168,6 +183,15 @@ fn adapter(number: usize, node: Node<'_, '_>, given: &BTreeMap<String, Addresses
         network: given.get(&mac).cloned().unwrap_or_default(),
         mac,
     }
+}
+
+/// The hardware address of an adapter, and its network with its VLAN.
+fn network(adapter: Node<'_, '_>) -> (String, String) {
+    let of = |element, attribute| child(adapter, element).and_then(|element| element.attribute(attribute));
+    let name = ["network", "bridge", "dev"].into_iter().find_map(|kind| of("source", kind)).unwrap_or_default();
+    let tag = child(adapter, "vlan").and_then(|vlan| child(vlan, "tag")?.attribute("id"));
+    let network = tag.or_else(|| of("source", "portgroup")).map_or(name.to_owned(), |tag| format!("{tag}@{name}"));
+    (of("mac", "address").unwrap_or_default().to_ascii_lowercase(), network)
 }
 
 /// A device that stays with this host, in words that follow "its".

@@ -29,6 +29,7 @@ mod retired;
 mod scratch;
 mod service;
 mod shells;
+mod signs;
 mod stopping;
 mod turns;
 pub mod virsh;

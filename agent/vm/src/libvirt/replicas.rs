@@ -15,6 +15,7 @@ mod archive;
 pub mod boot_disk;
 pub mod definition;
 mod domains;
+mod homecoming;
 pub(super) mod hook;
 pub mod host;
 pub mod launching;

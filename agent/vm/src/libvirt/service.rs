@@ -23,7 +23,7 @@ use super::replicas::Replicas;
 use super::scratch::Scratch;
 use super::stopping::Obstacles;
 use super::virsh::{Failure, Virsh};
-use super::{guest, health, notes, retired, stopping};
+use super::{guest, health, notes, retired, signs, stopping};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::directory::{Home, refuse_second};
@@ -31,6 +31,7 @@ use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
     FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
+use crate::site::{Guest, GuestQuestion, Reservation, Resources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
@@ -350,6 +351,21 @@ impl VmService for Libvirt {
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
         stopping::obstacles(&self.inner.host, &[vm]).await
+    }
+
+    async fn resources(&self) -> Result<Resources, Refusal> {
+        Ok(Resources::of_this_host(
+            self.inner.catalog.all().iter().map(|known| known.domain.resources.clone()).collect(),
+        ))
+    }
+
+    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
+        Ok(signs::ask(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain, asked).await)
+    }
+
+    async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
+        self.inner.home.check()?;
+        self.inner.replicas.reserve_images(vm, reservation.clone(), self.list().await?).await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

@@ -1,5 +1,6 @@
 //! Whether the VM may still run at its own site: then an unplanned failover would make it run twice.
 
+use landfall_proto::id::Fqdn;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -32,9 +33,7 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
             ))
         }
         Err(_) => {
-            let known = prepared.chosen.as_ref().zip(control.watch.silent_since(site));
-            prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
-            prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
+            count_as_dead(control, site, prepared);
             Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
         }
     };
@@ -43,4 +42,11 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
         // First in the list, so that an operator who forces past another blocker sees it.
         Err(blocker) => prepared.blockers.insert(0, blocker),
     }
+}
+
+/// Works out the loss if `site` died when it fell silent.
+pub(super) fn count_as_dead(control: &Parts, site: &Fqdn, prepared: &mut Prepared) {
+    let known = prepared.chosen.as_ref().zip(control.watch.silent_since(site));
+    prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
+    prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

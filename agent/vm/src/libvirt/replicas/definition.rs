@@ -90,6 +90,8 @@ pub struct Derived {
     pub original: String,
     /// Whether the UEFI variables of the point fit its firmware.
     pub keeps_variables: bool,
+    /// The file that these belong in, if the VM has come home to its own.
+    pub own_variables: Option<PathBuf>,
     /// What is not as it was.
     pub notes: Vec<Note>,
     /// What the VM needs and this host lacks. It starts without, but a planned failover is refused.

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::host::Host;
 use crate::aside::blocking;
 use crate::libvirt::virsh::{CHANGE, Virsh};
+use crate::site::HALF_WRITTEN;
 
 /// Where libvirt looks for hooks, from its daemon's root.
 const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
@@ -67,6 +68,17 @@ impl Hook {
             remove(&file)?;
         }
         sync_folder(&self.locks)
+    }
+
+    /// Keeps every VM from being started whose definition has one of `sources` in a `<source>`; these are the old images
+    /// of `vm`. Blocks.
+    pub(super) fn reserve(&self, vm: VmId, sources: &[String]) -> Result<(), Refusal> {
+        let file = self.locks.join(format!("{vm}.reserved"));
+        create_folder(&self.locks)?;
+        match sources.is_empty() {
+            true => remove(&file).and_then(|()| sync_folder(&self.locks)),
+            false => write(&file, &(sources.join("\n") + "\n"), 0o644),
+        }
     }
 
     /// Whether a VM must not be started here.
@@ -132,19 +144,33 @@ fn script(locks: &Path) -> String {
 # Written by Landfall. Keeps libvirt from starting a VM of which another cluster has the right to run it.
 locks='{locks}'
 [ "$2" = prepare ] || exit 0
+vm=
 while IFS= read -r line; do
   case $line in
   *'<uuid>'*'</uuid>'*)
+    [ -z "$vm" ] || continue
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
     if [ -e "$locks/$vm" ]; then
       echo "{SAID}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
-    exit 0
+    ;;
+  *'<source '*)
+    for list in "$locks"/*.reserved; do
+      [ -e "$list" ] || continue
+      while IFS= read -r source; do
+        case $line in *"$source"*)
+          echo "{HALF_WRITTEN}: \`landfall site failback\` completes it" >&2
+          exit 1
+          ;;
+        esac
+      done <"$list"
+    done
     ;;
   esac
 done
+exit 0
 "#
     )
 }

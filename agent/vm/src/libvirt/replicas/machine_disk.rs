@@ -64,7 +64,7 @@ pub struct Machine {
 }
 
 /// Whether the disk `target` of a recovery point is one that the guest has.
-pub(super) fn is_disk_of_guest(target: &str) -> bool {
+pub fn is_disk_of_guest(target: &str) -> bool {
     target != TARGET && target != super::boot_disk::TARGET
 }
 

@@ -49,14 +49,16 @@ impl Replicas {
                 .await?
             };
             let (derived, machine) = self.derive(machine, terms, wanted).await?;
-            let Derived { xml, original, keeps_variables, notes, missing, obstacles } = derived;
+            let Derived { xml, original, keeps_variables, own_variables, notes, missing, obstacles } = derived;
             if let Some(obstacle) = obstacles.into_iter().next() {
                 return Err(obstacle);
             }
             let (root, placed, origin) = (self.root.clone(), xml.clone(), origin.clone());
             blocking(move || {
-                if let Some(variables) = machine.variables.as_ref().filter(|_| keeps_variables) {
-                    run_files::place_once(&run_files::variables(&images), variables)?;
+                match (machine.variables.as_ref().filter(|_| keeps_variables), own_variables) {
+                    (Some(variables), Some(own)) => run_files::overwrite(&within(&root, &own), variables)?,
+                    (Some(variables), None) => run_files::place_once(&run_files::variables(&images), variables)?,
+                    (None, _) => {}
                 }
                 run_files::place_tpm(&root, &placed, &machine.tpm)?;
                 origin.begin(original)

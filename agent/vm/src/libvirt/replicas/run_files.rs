@@ -66,6 +66,12 @@ pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
     if file.exists() { Ok(()) } else { replace(file, content) }
 }
 
+/// Writes a file that keeps its owner and its label. If a crash cuts that off, the VM is not defined yet.
+pub(super) fn overwrite(file: &Path, content: &[u8]) -> Result<(), Refusal> {
+    let written = fs::write(file, content).and_then(|()| fs::File::open(file)?.sync_all());
+    written.map_err(|error| fault("write", file, &error))
+}
+
 /// The last part of the name is ours: an image's format is known by it.
 fn boot_file(images: &Path, name: &str) -> PathBuf {
     images.join(format!("machine.{name}.file"))

@@ -29,6 +29,9 @@ static TERMS: Terms = Terms {
     networks: landfall_proto::model::Networks(None),
     retired: None,
     left_from_here: false,
+    left_by: None,
+    own_disks: Vec::new(),
+    cables: Vec::new(),
 };
 
 /// A VM as another site has it: a newer machine type, another bridge, a device of its host.

@@ -4,6 +4,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
+use crate::site::Cable;
 
 /// The attributes of an adapter that say how it is attached to its host.
 pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
@@ -41,13 +42,22 @@ pub(super) fn unplug(adapter: &mut Element) {
     adapter.children.push(Element::new("link").with("state", "down"));
 }
 
+/// Connects an unplugged adapter to the test network. No frame of it reaches an interface of the host.
+fn plug(adapter: &mut Element, cable: &Cable) {
+    let end = |name, port: u16| Element::new(name).with("address", "127.0.0.1").with("port", &port.to_string());
+    adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
+    adapter.set("type", "udp");
+    adapter.children.push(end("source", cable.switch).with_child(end("local", cable.adapter)));
+}
+
 impl Deriving<'_> {
     pub(super) fn adapter(&mut self, adapter: &mut Element) {
         let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_of(adapter));
         let is_own = self.own && self.own_adapters.contains(&mac);
         self.check_filter(adapter, &mac);
         if self.is_test() {
-            return unplug(adapter);
+            unplug(adapter);
+            return self.terms.cables.iter().filter(|cable| cable.mac == mac).for_each(|cable| plug(adapter, cable));
         }
         let key = match kind.as_str() {
             "bridge" | "network" => kind.as_str(),

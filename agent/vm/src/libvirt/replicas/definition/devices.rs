@@ -33,7 +33,7 @@ impl Deriving<'_> {
             }
             _ => true,
         });
-        if self.is_test() && devices.child("interface").is_some() {
+        if self.is_test() && self.terms.cables.is_empty() && devices.child("interface").is_some() {
             let message = "the adapters of a test are not connected to any network".to_owned();
             self.note("test_unconnected", message, "no action is needed: the VM itself may run at the same time");
         }
@@ -80,6 +80,9 @@ impl Deriving<'_> {
             if disk.of_child("source", "file").is_some_and(is_copy) || disk.of_child("driver", "type").is_none() {
                 set_format(disk, "raw");
             }
+            return true;
+        }
+        if self.terms.own_disks.iter().any(|own| own.as_str() == target) {
             return true;
         }
         let is_own = self.own && disk.child("source").is_some() && self.absent_path(disk).is_none();

@@ -64,6 +64,11 @@ impl Deriving<'_> {
         }
         if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.own) {
             let variables = os.ensure("nvram");
+            let own = variables.of_child("source", "file").unwrap_or(variables.text.trim());
+            if !self.terms.own_disks.is_empty() && self.result.keeps_variables && (self.size)(own).is_some() {
+                self.result.own_variables = Some(own.into());
+                return;
+            }
             variables.unset(&["type"]);
             (variables.text, variables.children) = (self.wanted.variables.to_string_lossy().into_owned(), Vec::new());
         }

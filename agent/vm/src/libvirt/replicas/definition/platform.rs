@@ -27,7 +27,8 @@ impl Deriving<'_> {
         let metadata = domain.ensure("metadata");
         metadata.children.push(wanted.role.element(wanted.id));
         metadata.children.extend(addresses::element(&wanted.addresses));
-        for generation in domain.all_mut("genid") {
+        // A VM that has moved into its own images was not set back in time.
+        for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();
         }
         // libvirt refuses a domain that tells its guest another UUID than its own.

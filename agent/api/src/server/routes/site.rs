@@ -1,0 +1,62 @@
+//! The routes of [`SiteOperations`](crate::shapes::site::SiteOperations).
+
+use axum::Router;
+use axum::extract::{Extension, State};
+use axum::routing::{get, patch, post, put};
+
+use super::{Answer, Api};
+use crate::server::ask::{Ask, Named};
+use crate::shapes::Caller;
+use crate::shapes::run::{RunCancel, RunRequest};
+use crate::shapes::site::{BootSet, PointFiles, SiteProtect};
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route("/v1/site", get(site_status))
+        .route("/v1/site/protection", put(site_protect).delete(site_unprotect))
+        .route("/v1/site/runs", post(run_begin))
+        .route("/v1/site/runs/{run}", get(run_status))
+        .route("/v1/site/runs/{run}/cancel", post(run_cancel))
+        .route("/v1/site/runs/{run}/report", get(run_report))
+        .route("/v1/vms/{vm}/boot", patch(vm_boot))
+        .route("/v1/vms/{vm}/guest", get(vm_guest))
+        .route("/v1/vms/{vm}/screenshot", get(vm_screenshot))
+        .route("/v1/vms/{vm}/history", get(vm_history))
+        .route("/v1/vms/{vm}/points/files", post(point_files))
+}
+
+/// Each line is an operation, with the name in its path and its body if it has them.
+macro_rules! operations {
+    ($($operation:ident($($name:ident)?; $($request:ident: $shape:ty)?);)*) => {$(
+        async fn $operation(
+            State(api): State<Api>,
+            $(Named($name): Named,)?
+            $(Ask($request): Ask<$shape>,)?
+        ) -> Answer {
+            $(let $name = $name.parse()?;)?
+            api.run(|operations| async move { operations.site()?.$operation($($name,)? $($request)?).await }).await
+        }
+    )*};
+}
+
+operations! {
+    site_status(;);
+    site_protect(; request: SiteProtect);
+    site_unprotect(;);
+    run_status(run;);
+    run_cancel(run; request: RunCancel);
+    run_report(run;);
+    vm_boot(vm; request: BootSet);
+    vm_guest(vm;);
+    vm_screenshot(vm;);
+    vm_history(vm;);
+    point_files(vm; request: PointFiles);
+}
+
+async fn run_begin(
+    State(api): State<Api>,
+    Extension(caller): Extension<Caller>,
+    Ask(request): Ask<RunRequest>,
+) -> Answer {
+    api.run(|operations| async move { operations.site()?.run_begin(request, caller).await }).await
+}

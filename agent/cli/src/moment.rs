@@ -1,0 +1,66 @@
+//! A time as people type it for a site run: on the wall clock of this machine, or relative to now.
+
+use jiff::civil::{DateTime, Time};
+use jiff::{Timestamp, ToSpan, Zoned};
+use landfall_api::shapes::Utc;
+use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
+
+use crate::amount::duration;
+
+/// Reads a time that is to come.
+pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
+    let remedy = "give a time of day (22:00), a date and a time (2026-11-22 22:00), or a duration from now (+8h)";
+    read(text, &Zoned::now(), 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
+}
+
+/// Reads a time that has passed.
+pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
+    let remedy = "give a time of day (22:00), a date with or without a time (2026-11-22 22:00), or how long ago (3d)";
+    read(text, &Zoned::now(), -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+}
+
+/// `way` is 1 if a bare duration or time of day lies after `now`, and -1 if before.
+fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
+    let (text, sign) = (text.trim(), if way > 0 { '+' } else { '-' });
+    let relative = || {
+        let seconds = duration(text.trim_start_matches(sign).trim_end_matches(" ago")).ok()?.as_secs();
+        now.timestamp()
+            .checked_add(i64::try_from(seconds).ok().map(|seconds| jiff::SignedDuration::from_secs(seconds * way))?)
+            .ok()
+    };
+    let dated = || Some(text.parse::<DateTime>().ok()?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+    let of_day = || {
+        let today =
+            now.with().time(format!("{text:0>5}").parse::<Time>().ok().filter(|_| text.contains(':'))?).build().ok()?;
+        let is_that_way = (today > *now) == (way > 0);
+        Some(if is_that_way { today } else { today.checked_add(way.days()).ok()? }.timestamp())
+    };
+    let time = text.parse::<Timestamp>().ok().or_else(relative).or_else(dated).or_else(of_day)?;
+    u64::try_from(time.as_millisecond()).ok().map(|millis| Utc(UnixMillis(millis)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_local_and_lie_on_the_side_that_is_meant() {
+        let now = "2026-11-22T18:30:00+01:00[+01:00]".parse().unwrap();
+        let read = |text, way| read(text, &now, way).map(|time| format!("{:.16}", time.to_string()));
+        for (text, way, expected) in [
+            ("22:00", 1, "2026-11-22T21:00"),
+            ("22:00", -1, "2026-11-21T21:00"),
+            ("3:00", 1, "2026-11-23T02:00"),
+            ("+8h", 1, "2026-11-23T01:30"),
+            ("3d", -1, "2026-11-19T17:30"),
+            ("3d ago", -1, "2026-11-19T17:30"),
+            ("2026-11-20", -1, "2026-11-19T23:00"),
+            (" 2026-11-20 08:15 ", -1, "2026-11-20T07:15"),
+            ("2026-11-20T08:15:00Z", -1, "2026-11-20T08:15"),
+        ] {
+            assert_eq!(read(text, way).as_deref(), Some(expected), "{text}");
+        }
+        assert_eq!(["+3d", "22", "25:00", "yesterday", ""].map(|text| read(text, -1)), [None, None, None, None, None]);
+    }
+}

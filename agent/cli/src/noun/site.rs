@@ -1,0 +1,203 @@
+//! `landfall site`: the declaration of its verbs, and those that need no watching.
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteStatus};
+use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
+use landfall_proto::model::Frequency;
+
+use super::site_run::{self, Confirmation, path};
+use super::{site_text, vm};
+use crate::moment;
+use crate::peer_name::PeerName;
+use crate::session::{Ended, Session};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Replicates every VM of this site, and every new one ten minutes after it appears. `vm disable` exempts a VM.
+    Protect(Protect),
+    /// Starts the VMs of a lost site here, in boot order. At that site itself, it moves them to the other one without loss
+    /// and replicates them back. Ctrl-C ends only the watching: the same command watches again, and retries what failed.
+    Failover {
+        /// The site that the VMs leave, by its name or its CAP.
+        site: String,
+        #[command(flatten)]
+        points: Points,
+        /// Starts VMs although they may run at their own site, or although memory is short. Default: off.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        sure: Confirmation,
+    },
+    /// Protects the failed-over VMs again, and brings them home to their own images and definitions. They restart once.
+    /// Run it at either site.
+    Failback {
+        /// The only VMs to bring home, by name or UUID. Default: all.
+        #[arg(value_name = "VM")]
+        vms: Vec<VmSelector>,
+        /// When the VMs restart, at most seven days from now. Default: as soon as all are ready. Example: --start 22:00
+        #[arg(long, value_name = "TIME", value_parser = moment::coming)]
+        start: Option<Utc>,
+        /// Brings them home although memory is short there. Default: off.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        sure: Confirmation,
+    },
+    /// Starts copies of all replicas in boot order, on a network that reaches nothing else, and proves that they boot.
+    /// Replication goes on.
+    Drill {
+        #[command(flatten)]
+        points: Points,
+        /// Leaves the copies running until `site cancel`, for a day at most. Default: off.
+        #[arg(long)]
+        keep: bool,
+        #[command(flatten)]
+        common: Common,
+        /// Changes nothing: a drill asks for no confirmation. Default: off.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Shows what is protected, whether this site could take over, and how far a run is.
+    Status {
+        /// A run by its number, or `last`. Default: the whole site.
+        #[arg(value_name = "ID")]
+        run: Option<RunSelector>,
+    },
+    /// Takes a run back. A failover is cancelled in reverse order, and what its VMs wrote is discarded. A failback stops
+    /// if no VM is handed over yet.
+    Cancel {
+        /// The run's number. Default: the one under way, or else the last failover.
+        #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
+        run: RunSelector,
+        /// Only shows what would be taken back. Default: off.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        sure: Confirmation,
+    },
+    /// Prints the report of a run, as one HTML file. Example: landfall site report > drill.html
+    Report {
+        /// The run's number. Default: the last one that has its result.
+        #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
+        run: RunSelector,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Protect {
+    /// The paired cluster, by its name or its CAP. Default: the only one. Example: --to Away
+    #[arg(long, value_name = "CAP")]
+    to: Option<PeerName>,
+    /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
+    #[arg(long, value_name = "SECONDS", value_parser = vm::frequency)]
+    frequency: Option<Frequency>,
+    /// How many hourly points to keep besides the newest, 0 to 24. Default: 12. Example: --recovery-points 4
+    #[arg(long, value_name = "COUNT", value_parser = vm::points)]
+    recovery_points: Option<RecoveryPoints>,
+    /// A VM that stays without a replica. Repeat the option for more. Default: none. Example: --except scratch
+    #[arg(long, value_name = "VM")]
+    except: Vec<VmSelector>,
+    /// Ends the rule. What is replicated stays so. Default: off.
+    #[arg(long, conflicts_with_all = ["to", "frequency", "recovery_points", "except", "dry_run"])]
+    off: bool,
+    /// Only shows what would be done. Default: off.
+    #[arg(long)]
+    dry_run: bool,
+    /// Does not ask. A script is never asked. Default: off.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct Points {
+    /// Starts each VM from its newest point before this time. Default: the newest point. Example: --before "2026-11-22 08:00"
+    #[arg(long, value_name = "TIME", value_parser = moment::past, allow_hyphen_values = true)]
+    before: Option<Utc>,
+    /// Reads no point back before its VM starts, nor after a drill. Default: off.
+    #[arg(long)]
+    skip_verify: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Common {
+    /// A VM that takes no part. Repeat the option for more. Default: none. Example: --except web
+    #[arg(long, value_name = "VM")]
+    except: Vec<VmSelector>,
+    /// The other site, if this one has several peers. Default: the only one that it can be. Example: --peer Branch-7
+    #[arg(long, value_name = "CAP")]
+    peer: Option<PeerName>,
+    /// Only shows what would be done, and what prevents it. Default: off.
+    #[arg(long)]
+    dry_run: bool,
+    /// Returns once the run has begun. Default: off.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+fn names(vms: &[VmSelector]) -> Vec<String> {
+    vms.iter().map(ToString::to_string).collect()
+}
+
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+    let of = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
+    let (request, Points { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
+        Verb::Failover { site, points, force, common, sure } => {
+            (RunRequest { site: Some(site), force, ..of(Goal::Failover) }, points, common, sure)
+        }
+        Verb::Failback { vms, start, force, common, sure } => (
+            RunRequest { vms: names(&vms), start_at: start, force, ..of(Goal::Failback) },
+            Points::default(),
+            common,
+            sure,
+        ),
+        Verb::Drill { points, keep, common, .. } => {
+            (RunRequest { keep, ..of(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
+        }
+        Verb::Protect(asked) => return protect(asked, session).await,
+        Verb::Status { run: None } => return session.read::<SiteStatus>("/v1/site").await,
+        Verb::Status { run: Some(run) } => return session.read::<RunStatus>(&path(run, "")).await,
+        Verb::Cancel { run, dry_run, sure } => return site_run::cancel(run, dry_run, sure, session).await,
+        Verb::Report { run } => return session.read::<RunReport>(&path(run, "/report")).await,
+    };
+    let Common { except, peer, dry_run, no_wait } = common;
+    let peer = match peer {
+        Some(peer) => Some(peer.paired_cap("peer", session).await?),
+        None => None,
+    };
+    let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
+    site_run::begin(request, !no_wait, session).await
+}
+
+async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {
+    const PATH: &str = "/v1/site/protection";
+    let Protect { to, frequency, recovery_points, except, off, dry_run, yes } = asked;
+    if off {
+        let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "ending the rule").await?;
+        return session.print::<SiteStatus>(&answer);
+    }
+    let to = match to {
+        Some(to) => Some(to.paired_cap("to", session).await?),
+        None => None,
+    };
+    let request = SiteProtect { to, frequency_seconds: frequency, recovery_points, except: names(&except), dry_run };
+    if !dry_run && !yes && session.console().can_ask() {
+        let plan = SiteProtect { dry_run: true, ..request.clone() };
+        let plan: SiteProtected = session.ask(Method::PUT, PATH, Some(&plan), None, "checking").await?.shape()?;
+        let console = session.console();
+        console.message(&site_text::protected(&plan, true).text(&console.style));
+        console.confirm("Continue?")?;
+    }
+    let answer = session.ask_to_end(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
+    if !session.prints_tables() {
+        return Ok(session.console().data(&answer.line())?);
+    }
+    let text = site_text::protected(&answer.shape()?, dry_run).text(&session.console().style);
+    Ok(session.console().data(text.as_bytes())?)
+}

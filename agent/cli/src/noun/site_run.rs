@@ -1,0 +1,128 @@
+//! A site run at the command line: its confirmation, and watching it to its result.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep};
+use landfall_proto::{Class, Refusal};
+
+use super::site_text;
+use crate::session::{Ended, Session};
+use crate::table::{ToText, printable};
+
+/// How often a run is asked for.
+const POLL: Duration = Duration::from_millis(250);
+/// For so long the agent may be away, as in a restart, before the watching ends.
+const AGENT_PATIENCE: Duration = Duration::from_secs(60);
+
+/// How an operator confirms a run that stops VMs, or can lose data.
+#[derive(Debug, Args)]
+pub(crate) struct Confirmation {
+    /// Does not ask for the site's name as a confirmation. Default: off.
+    #[arg(long)]
+    pub(super) yes: bool,
+    /// Gives the site's name as the confirmation, instead of being asked for it. Example: --name home.example.com
+    #[arg(long, value_name = "NAME", conflicts_with = "yes")]
+    pub(super) name: Option<String>,
+}
+
+pub(super) fn path(RunSelector(run): RunSelector, rest: &str) -> String {
+    format!("/v1/site/runs/{}{rest}", run.map_or("last".to_owned(), |run| run.to_string()))
+}
+
+/// Shows a person the plan, and returns the name that they type.
+fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<String>, Ended> {
+    if !plan.blockers.is_empty() {
+        return Err(Ended::Failed(plan.blockers.iter().map(site_text::refusal).collect()));
+    }
+    let Some(site) = &plan.confirm_with else { return Ok(None) };
+    let console = session.console();
+    console.message(&plan.text(&console.style));
+    Ok(Some(console.prompt(&format!("Type {site} to continue:"))).filter(|typed| !typed.is_empty()))
+}
+
+pub(super) async fn begin(mut request: RunRequest, waits: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+    const PATH: &str = "/v1/site/runs";
+    if !request.yes && !request.dry_run && request.name.is_none() && session.console().can_ask() {
+        let dry_run = RunRequest { dry_run: true, ..request.clone() };
+        let plan = session.ask_to_end(Method::POST, PATH, Some(&dry_run), None, "checking").await?.shape()?;
+        request.name = typed_name(&plan, session)?;
+    }
+    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "beginning").await?;
+    if request.dry_run || !waits {
+        return session.print::<RunStatus>(&answer);
+    }
+    watch(answer.shape()?, session).await
+}
+
+pub(super) async fn cancel(
+    run: RunSelector,
+    dry_run: bool,
+    sure: Confirmation,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
+    let (mut run, mut request) = (run, RunCancel { dry_run, name: sure.name, yes: sure.yes });
+    if !request.yes && !dry_run && request.name.is_none() && session.console().can_ask() {
+        let asked = RunCancel { dry_run: true, ..request.clone() };
+        let plan: RunStatus =
+            session.ask(Method::POST, &path(run, "/cancel"), Some(&asked), None, "checking").await?.shape()?;
+        (run, request.name) = (RunSelector(plan.id), typed_name(&plan, session)?);
+    }
+    let answer = session.ask(Method::POST, &path(run, "/cancel"), Some(&request), None, "cancelling").await?;
+    if dry_run {
+        return session.print::<RunStatus>(&answer);
+    }
+    let ended = follow(answer.shape()?, session).await?;
+    let faults = ended.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::fault_of).collect();
+    finish(&ended, faults, session)
+}
+
+/// Exits with 1 unless the run succeeds.
+async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
+    let ended = follow(begun, session).await?;
+    let faults = match (ended.state, &ended.fault) {
+        (RunState::Cancelled, _) => {
+            vec![Refusal::new(Class::Failed, "cancelled", "another command has cancelled the run")]
+        }
+        (_, Some(fault)) => vec![Refusal { class: Class::Failed, ..site_text::refusal(fault) }],
+        _ => ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of).collect(),
+    };
+    finish(&ended, faults, session)
+}
+
+fn finish(ended: &RunStatus, faults: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), Ended> {
+    session.show(ended)?;
+    if faults.is_empty() { Ok(()) } else { Err(Ended::Failed(faults)) }
+}
+
+/// Tells a person each change of a VM until the run has its result.
+async fn follow(mut run: RunStatus, session: &mut Session<'_>) -> Result<RunStatus, Ended> {
+    let (path, mut said, mut heard) = (path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
+    if run.state == RunState::Running {
+        session.console().hint("Ctrl-C ends only the watching. `landfall site cancel` takes the run back.");
+    }
+    let width = run.vms.iter().map(|vm| vm.name.chars().count()).max().unwrap_or_default().min(24);
+    while run.state == RunState::Running {
+        for vm in
+            run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
+        {
+            let held = vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
+            let line = printable(&format!("{:width$}  {}{held}", vm.name, vm.words));
+            if said.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
+                session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+        match session.fetch(&path).await {
+            Ok(now) => (run, heard) = (now, Instant::now()),
+            // An agent that has just started does not know the run yet.
+            Err(_) if heard.elapsed() < AGENT_PATIENCE => {}
+            Err(refusal) => {
+                return Err(refusal.remedy("the run goes on: `landfall site status` shows it, at any node").into());
+            }
+        }
+    }
+    Ok(run)
+}

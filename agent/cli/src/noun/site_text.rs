@@ -1,0 +1,212 @@
+//! A site and its runs as text.
+
+use landfall_api::shapes::failure::{ErrorBody, Failure};
+use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::site::{GuestFiles, SitePeer, SiteProtected, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
+use landfall_proto::{Class, Refusal};
+
+use crate::amount::{bytes, seconds, whole_units};
+use crate::style::Style;
+use crate::summary::{Summary, counted, vm_names};
+use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
+
+pub(super) fn refusal(error: &ErrorBody) -> Refusal {
+    Failure { error: error.clone() }.into()
+}
+
+/// The fault of a VM in a run, with its name.
+pub(super) fn fault_of(vm: &RunVmStatus) -> Option<Refusal> {
+    let fault = refusal(vm.fault.as_ref()?);
+    Some(Refusal {
+        class: Class::Failed,
+        message: printable(&format!("{}: {}", vm.name, fault.message)),
+        remedy: fault.remedy.as_deref().map(printable),
+        ..fault
+    })
+}
+
+fn with_remedy(error: &ErrorBody) -> String {
+    error.remedy.iter().fold(error.message.clone(), |message, remedy| format!("{message}; {remedy}"))
+}
+
+fn rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
+    let points = counted(usize::from(*recovery_points), "hourly point");
+    format!("to {to}, every {} with {points}", whole_units(u32::from(*frequency_seconds).into()))
+}
+
+fn why_unprotected(vm: &UnprotectedVm) -> String {
+    match &vm.fault {
+        _ if vm.is_exempt => format!("{} (exempt)", vm.name),
+        Some(fault) => format!("{}: {}", vm.name, with_remedy(fault)),
+        None => vm.name.clone(),
+    }
+}
+
+/// What `site protect` has done, or would do if it `is_planned`.
+pub(super) fn protected(done: &SiteProtected, is_planned: bool) -> Summary {
+    let size = bytes(done.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
+    let named = vm_names(done.enabled.iter().map(|vm| &vm.name));
+    let vms = named.map_or("Every new VM".to_owned(), |names| {
+        format!("{} ({names}; {size}) and every new one", counted(done.enabled.len(), "VM"))
+    });
+    Summary::of(format!("{vms} {} replicate {}.", if is_planned { "would" } else { "will" }, rule(&done.protection)))
+        .and((done.replicated > 0).then(|| format!("Replicated already: {}.", counted(done.replicated as usize, "VM"))))
+        .each("Without a replica: ", done.unprotected.iter().map(why_unprotected))
+        .each("Warning: ", &done.warnings)
+        .each(
+            "Next: ",
+            (!is_planned)
+                .then_some("`landfall vm list` shows the first copies; then `landfall site drill` at the other site"),
+        )
+}
+
+fn memory(nodes: &[NodeMemory]) -> Option<String> {
+    let each =
+        nodes.iter().map(|node| format!("{} {} of {}", node.node, bytes(node.needed_bytes), bytes(node.offered_bytes)));
+    (!nodes.is_empty()).then(|| joined(&each.collect::<Vec<_>>()))
+}
+
+fn plan(run: &RunStatus) -> Table {
+    let is_drill = run.goal == Goal::Drill;
+    let mut table = Table::new([
+        "ORDER",
+        "VM",
+        if is_drill { "POINT'S AGE" } else { "YOU LOSE" },
+        "NODE",
+        "MEMORY",
+        "PROVEN BOOTABLE",
+    ]);
+    for vm in run.vms.iter().filter(|vm| vm.result == RunResult::Pending) {
+        let lost = vm.loss_if_died.map(|dead| dead.seconds).or(vm.loss_seconds).map(seconds);
+        let proven = vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
+        table.row([
+            vm.order.to_string(),
+            vm.name.clone(),
+            if run.goal.has_two_halves() { "nothing".to_owned() } else { or_dash(lost) },
+            or_dash(vm.node.as_ref()),
+            or_dash(vm.memory_bytes.map(bytes)),
+            proven.unwrap_or_else(|| "never".to_owned()),
+        ]);
+    }
+    table
+}
+
+fn results(run: &RunStatus) -> Table {
+    let mut table = Table::new(["ORDER", "VM", "NODE", "RESULT"]);
+    run.vms
+        .iter()
+        .for_each(|vm| table.row([vm.order.to_string(), vm.name.clone(), or_dash(vm.node.as_ref()), vm.words.clone()]));
+    table
+}
+
+impl ToText for RunStatus {
+    fn text(&self, style: &Style) -> String {
+        let is_planned = self.state == RunState::Planned;
+        let mut notes = Vec::new();
+        for vm in &self.vms {
+            let apart = (is_planned && vm.result != RunResult::Pending).then(|| vm.words.clone());
+            let branch = vm.branch.as_ref().map(|id| format!("what its old copy wrote stays as branch {id}"));
+            let held = vm.obstacle.as_ref().map(with_remedy);
+            notes.extend(
+                apart.iter().chain(&vm.notes).chain(&branch).chain(&held).map(|note| format!("{}: {note}", vm.name)),
+            );
+        }
+        notes.extend(self.unprotected.iter().map(|name| format!("{name}: has no replica")));
+        let worst =
+            self.vms.iter().filter(|vm| is_planned && vm.loss_if_died.is_some()).filter_map(|vm| vm.loss_seconds).max();
+        notes.extend(worst.map(|age| format!("If only the line is down, you lose up to {}.", seconds(age))));
+        notes.extend(memory(&self.memory).map(|memory| format!("Memory: {memory}.")));
+        notes.extend(self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs restart at {at}.")));
+        notes.extend(self.recovery_seconds.map(|took| format!("Recovery time: {}.", seconds(took))));
+        let summary = Summary::of("")
+            .and(notes)
+            .each("Warning: ", &self.warnings)
+            .each("Refused: ", self.blockers.iter().map(with_remedy));
+        let table = if is_planned { plan(self) } else { results(self) };
+        table.text(style) + &summary.and(self.blockers.is_empty().then_some(&self.summary)).text(style)
+    }
+}
+
+fn of_peer(peer: &SitePeer) -> Facts {
+    let silent = peer.silent_since.map(|since| format!(", silent since {since}")).unwrap_or_default();
+    let counts = [
+        (peer.sent, "sent to it"),
+        (peer.received, "received from it"),
+        (peer.failed_over, "failed over to this site"),
+    ];
+    let counts: Vec<String> =
+        counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
+    let run =
+        |run: &RunStatus| format!("{} {} of {}: {}", word(&run.goal), or_dash(run.id), run.begun_at, word(&run.state));
+    // One in which nothing failed may still have proven nothing.
+    let drill = |drill: &RunStatus| {
+        let count = |result| drill.vms.iter().filter(|vm| vm.result == result).count();
+        format!("{}; {} booted, {} unproven", run(drill), count(RunResult::Booted), count(RunResult::Unproven))
+    };
+    let is_other = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
+    Facts::default()
+        .fact("peer", format!("{} ({}){silent}", peer.cluster, peer.cap))
+        .fact("VMs", joined(&counts))
+        .each("no replica", vm_names(&peer.unprotected))
+        .each("memory", memory(&peer.memory))
+        .each("would not fit", vm_names(&peer.without_memory))
+        .each("last drill", (peer.received > 0).then(|| peer.drill.as_ref().map_or("none".to_owned(), drill)))
+        .each("drill overdue", peer.drill_overdue_since.map(|since| format!("since {since}")))
+        .each("last run", peer.run.as_ref().filter(is_other).map(run))
+        .each("next", peer.next.as_ref().map(|next| &next.sentence))
+}
+
+impl ToText for SiteStatus {
+    fn text(&self, style: &Style) -> String {
+        let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", rule(protection)));
+        let own = Facts::default()
+            .fact(
+                "protection",
+                protection.unwrap_or_else(|| "no rule; `landfall site protect` replicates every VM".to_owned()),
+            )
+            .each("no replica", self.unprotected.iter().map(why_unprotected));
+        let peers = self.peers.iter().map(|peer| {
+            let open = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
+            format!(
+                "\n{}{}",
+                of_peer(peer).text(style),
+                open.map(|run| format!("\n{}", run.text(style))).unwrap_or_default()
+            )
+        });
+        own.text(style) + &peers.collect::<String>()
+    }
+}
+
+impl ToText for RunReport {
+    fn text(&self, style: &Style) -> String {
+        match style.is_brief() {
+            true => format!("The report is an HTML file: landfall site report {0} > report-{0}.html\n", self.id),
+            false => self.html.clone(),
+        }
+    }
+}
+
+impl ToText for VmBoot {
+    fn text(&self, style: &Style) -> String {
+        let proof = self.port.map_or("its guest agent".to_owned(), |port| format!("port {port}"));
+        Summary::of(format!("{} starts in order {}, and is ready when {proof} answers.", self.name, self.order))
+            .text(style)
+    }
+}
+
+impl ToText for GuestFiles {
+    fn text(&self, style: &Style) -> String {
+        let Some((file, size)) = self.file.as_ref().zip(self.bytes) else {
+            let more = (self.left_out > 0).then(|| format!("and {} more\n", self.left_out));
+            return self.lines.iter().map(|line| printable(line) + "\n").chain(more).collect();
+        };
+        Summary::of(format!(
+            "Copied out of point {} to {} on {} ({}).",
+            self.point,
+            file.display(),
+            self.node,
+            bytes(size)
+        ))
+        .text(style)
+    }
+}

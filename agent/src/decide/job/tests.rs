@@ -1,0 +1,103 @@
+use landfall_proto::model::{Boot, PromotionId, RunOptions};
+
+use super::*;
+
+const MINUTE: u64 = 60_000;
+
+fn row(number: u128, order: u8, step: RunStep) -> RunVm {
+    let progress = Progress { step, ..Progress::default() };
+    RunVm {
+        vm: VmId(uuid::Uuid::from_u128(number)),
+        name: "vm".parse().unwrap(),
+        boot: Boot { order, port: None },
+        progress,
+    }
+}
+
+fn run(goal: Goal, vms: Vec<RunVm>) -> SiteRun {
+    let (token, peer, options) = (PromotionId(1), "home.test".parse().unwrap(), RunOptions::default());
+    let (by, begun_at) = (String::new(), UnixMillis(0));
+    SiteRun {
+        token,
+        goal,
+        peer,
+        arrives: true,
+        by,
+        options,
+        begun_at,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms,
+        findings: None,
+    }
+}
+
+/// The orders at `minutes`, if every guest says `guest`.
+fn orders(state: &State, run: &SiteRun, other: &Other, guest: &GuestSigns, minutes: u64) -> Vec<Order> {
+    let signs = run
+        .vms
+        .iter()
+        .map(|row| (row.vm, Signs { running: Some(true), guest: guest.clone(), ..Signs::default() }))
+        .collect();
+    Job {
+        state,
+        run,
+        signs: &signs,
+        other,
+        live: &BTreeSet::new(),
+        now: UnixMillis(minutes * MINUTE),
+        minute_ms: MINUTE,
+    }
+    .orders()
+}
+
+#[test]
+fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
+    let run =
+        run(Goal::Drill, vec![row(1, 1, RunStep::Booting), row(2, 2, RunStep::Waiting), row(3, 3, RunStep::Waiting)]);
+    let at = |minutes| {
+        orders(&State::default(), &run, &Other::Missing, &GuestSigns::Silent("guest agent".to_owned()), minutes)
+    };
+    assert_eq!((at(4), at(5)), (vec![], vec![Order::Start(run.vms[1].vm)]));
+}
+
+#[test]
+fn a_silent_guest_has_failed_only_if_it_has_a_port() {
+    for (port, fails) in [(None, false), (Some(443), true)] {
+        let (state, mut run) = (State::default(), run(Goal::Drill, vec![row(1, 5, RunStep::Booting)]));
+        run.vms[0].boot.port = port;
+        let at = |minutes| orders(&state, &run, &Other::Missing, &GuestSigns::Silent("port 443".to_owned()), minutes);
+        assert_eq!(at(14), []);
+        let [Order::Advance(_, progress, None)] = &at(15)[..] else { panic!("{:?}", at(15)) };
+        assert_eq!((progress.step, progress.fault.is_some(), &progress.proof), (RunStep::Booted, fails, &None));
+    }
+}
+
+#[test]
+fn vms_are_released_only_when_both_sites_have_all_of_them_stopped_and_not_after_their_time() {
+    let half = |arrives, steps: [RunStep; 2]| SiteRun {
+        arrives,
+        ..run(Goal::Failback, vec![row(1, 1, steps[0]), row(2, 2, steps[1])])
+    };
+    let first =
+        |own: &SiteRun, other, minutes| orders(&State::default(), own, &other, &GuestSigns::Unknown, minutes).remove(0);
+    let there = |steps| Other::Half(Box::new(half(true, steps)));
+    let stopped = half(false, [RunStep::Stopped; 2]);
+    assert_eq!(first(&stopped, there([RunStep::Stopped; 2]), 0), Order::Release);
+    assert_ne!(first(&stopped, there([RunStep::Stopping, RunStep::Stopped]), 0), Order::Release);
+    assert!(matches!(first(&stopped, Other::Silent(MINUTE), 1), Order::Cancel(Some(why)) if why.code == "peer_silent"));
+    let mut waiting = half(false, [RunStep::Prepared; 2]);
+    waiting.options.start_at = Some(UnixMillis(10 * MINUTE));
+    assert!(
+        matches!(first(&waiting, there([RunStep::Writing; 2]), 15), Order::Cancel(Some(why)) if why.code == "not_ready")
+    );
+}
+
+#[test]
+fn a_drill_that_is_kept_ends_after_a_day() {
+    let mut run = run(Goal::Drill, vec![row(1, 5, RunStep::Done)]);
+    run.options.keep = true;
+    let at = |minutes| orders(&State::default(), &run, &Other::Missing, &GuestSigns::Unknown, minutes);
+    assert_eq!((at(24 * 60 - 1), at(24 * 60)), (vec![], vec![Order::End]));
+}

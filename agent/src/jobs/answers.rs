@@ -1,0 +1,93 @@
+//! Answers other nodes about a run, and the other site about the plan and its half of a run.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::Fqdn;
+use landfall_proto::message::site::{FilesRequest, FoundFiles, JobAnswer, JobRequest, SiteAnswer, SiteRequest};
+use landfall_proto::model::SiteChange;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
+use landfall_vm::site::FilesQuestion;
+
+use super::{commit, history, moving, screens, signs};
+use crate::node::peers;
+use crate::vms::parts::Parts;
+
+/// `None` means done.
+pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAnswer>, Refusal> {
+    Ok(Some(match asked {
+        JobRequest::Signs(vms) => JobAnswer::Signs(vms.into_iter().map(|vm| signs::of(parts, vm)).collect()),
+        JobRequest::Screenshot { run, vm, offset } => {
+            JobAnswer::Bytes(screens::part(&parts.node, run, vm, offset).await?)
+        }
+        JobRequest::Frames(drill, frames) => {
+            parts.failover.test_networks.take(drill, &frames);
+            return Ok(None);
+        }
+        JobRequest::History(vm) => JobAnswer::History(history::here(parts, vm)),
+        JobRequest::Guest(vm) => JobAnswer::Guest(signs::of_test(parts, vm).await?),
+        JobRequest::Files(asked) => JobAnswer::Files(files(parts, asked).await?),
+    }))
+}
+
+async fn files(
+    parts: &Parts,
+    FilesRequest { vm, point, path, file_system, folder }: FilesRequest,
+) -> Result<FoundFiles, Refusal> {
+    let folder = folder.map(PathBuf::from);
+    if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
+        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
+    }
+    let state = parts.node.state();
+    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let _reading = parts.replicas.read(vm);
+    let pinned = parts.replicas.store(replica).await?.lock().await.pin(Some(point))?;
+    let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
+    parts.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
+}
+
+/// Answers `from`, as its certificate proved it. `None` means done.
+pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    peers::outdated(node, from).map_or(Ok(()), Err)?;
+    let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
+    let site = &state.site;
+    let change = match asked {
+        SiteRequest::Arrive { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(moving::arrive(parts, from, *run, check).await?)));
+        }
+        SiteRequest::Failback { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(moving::called_home(parts, from, &run, check).await?)));
+        }
+        SiteRequest::Half(token) => {
+            return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));
+        }
+        SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
+        SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
+        SiteRequest::Boot(vm, _) => {
+            return Err(Refusal::new(
+                Class::NotFound,
+                "not_replicated",
+                format!("VM {vm} is not replicated with {from}"),
+            ));
+        }
+        // These come again every hour, and mostly say nothing new.
+        SiteRequest::Plans(mut plans) => {
+            plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
+            (!plans.is_empty()).then(|| SiteChange::Plans(from.clone(), plans))
+        }
+        SiteRequest::Proofs(mut proofs) => {
+            proofs.retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && site.proven.get(vm) != Some(proven));
+            (!proofs.is_empty()).then(|| SiteChange::Proofs(from.clone(), proofs))
+        }
+        SiteRequest::Unprotected(names) => {
+            let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
+            is_new.then(|| SiteChange::Unprotected(from.clone(), names))
+        }
+    };
+    match change {
+        Some(change) => commit(node, change).await.map(|()| None),
+        None => Ok(None),
+    }
+}

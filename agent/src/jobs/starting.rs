@@ -1,0 +1,190 @@
+//! The plan of a failover or a drill: each VM's point and node, and which VMs take no part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::site::RunPlan;
+use landfall_proto::model::{Goal, PointName, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use tokio::time::Instant;
+
+use super::ask_peer;
+use crate::decide::{capacity, kept};
+use crate::node::{heard, question, sight};
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::{copies, name};
+
+/// How long the VMs' own site may take to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Which VMs an operator has named.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Selection {
+    /// All if it is empty.
+    pub(super) only: Vec<VmId>,
+    pub(super) except: Vec<VmId>,
+}
+
+impl Selection {
+    /// The row of a VM that waits, or is left out on request.
+    pub(super) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
+        let mut row =
+            RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
+        if self.except.contains(&vm.id) || !(self.only.is_empty() || self.only.contains(&vm.id)) {
+            leave_out(&mut row, Refusal::new(Class::Refused, "excepted", "on request"));
+        }
+        row
+    }
+}
+
+fn leave_out(row: &mut RunVm, why: Refusal) {
+    (row.progress.step, row.progress.fault) = (RunStep::LeftOut, Some(why));
+}
+
+pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
+    let message = before
+        .map_or("it has no recovery point yet".to_owned(), |time| format!("it has no point from before {}", Utc(time)));
+    Refusal::new(Class::Refused, "no_point", message).remedy("`landfall point list VM` shows its points")
+}
+
+/// The points of a replica, from its other copy if its holder does not answer.
+pub(super) async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+    match release::holder_of(parts, state, replica).await {
+        Ok(holder) => Ok(holder.points),
+        Err(silent) => copies(parts, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
+    }
+}
+
+/// Fills in the VMs of `run`.
+pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection) -> RunPlan {
+    let state = parts.node.state();
+    let replicas = capacity::in_order(&state, &run.peer);
+    let rows = join_all(replicas.iter().map(|replica| row(parts, &state, &run, replica, selection))).await;
+    let mut plan =
+        RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
+    if plan.run.goal == Goal::Failover {
+        ask_own_site(parts, &state, &mut plan).await;
+    }
+    give_nodes(parts, &state, &mut plan);
+    if plan.run.taking_part().next().is_none() {
+        let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
+        let none =
+            Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {}", plan.run.peer));
+        plan.blockers.push(match first {
+            Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
+            None => none.remedy("run the command at the site that keeps the replicas"),
+        });
+    }
+    plan
+}
+
+async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
+    let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
+    let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
+    match (vm.promotion, state.site.ended.get(&vm.id)) {
+        _ if row.progress.step == RunStep::LeftOut => {}
+        (Some(_), _) if run.goal == Goal::Drill => {
+            leave_out(&mut row, refused("failed_over", "it is failed over".to_owned()))
+        }
+        (Some(promotion), _) => {
+            row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
+        }
+        (_, Some(at)) if before.is_none() => {
+            let why = refused("replication_ended", format!("its site has ended its replication at {}", Utc(*at)));
+            leave_out(&mut row, why.remedy("--before starts it from a kept point"));
+        }
+        _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
+        // Without an answer it waits for its node.
+        _ => match points(parts, state, replica)
+            .await
+            .as_deref()
+            .map(|points| kept::newest_before(&state.site, vm.id, points, before))
+        {
+            Ok(Some(point)) => choose(parts, state, &mut row, point),
+            Ok(None) => leave_out(&mut row, no_point(before)),
+            Err(silent) => row.progress.obstacle = Some(((*silent).clone(), run.begun_at)),
+        },
+    }
+    row
+}
+
+/// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
+fn choose(parts: &Parts, state: &State, row: &mut RunVm, point: &Point) {
+    let taken_at = kept::instant(&state.site, row.vm, point);
+    let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
+    let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= parts.node.config.testing.day_ms();
+    if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
+        let why = Refusal::new(Class::Refused, "stays_off", format!("it last ran on {:.10}", Utc(since).to_string()));
+        leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
+        row.progress.stays_off = true;
+    } else {
+        (row.progress.point, row.progress.taken_at) =
+            (Some(PointName { sequence: point.sequence, root: point.root }), Some(taken_at));
+    }
+}
+
+/// Leaves out the VMs that would run twice.
+async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
+    let (node, site, asked_at) = (&parts.node, plan.run.peer.clone(), Instant::now());
+    let planned = format!("`landfall site failover {site}` there moves them without loss; with --force they run twice");
+    if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
+        let since = parts
+            .watch
+            .silent_since(&site)
+            .map_or("does not answer".to_owned(), |since| format!("has been silent since {}", Utc(since)));
+        plan.warnings.push(format!("{site} {since}. If only the line is down, these VMs will run twice."));
+        if !plan.run.options.force && heard::is_heard(node, &site, asked_at).await {
+            let message = format!("{site} cannot be asked, but it has just sent to this site: its VMs may run there");
+            plan.blockers.push(Refusal::new(Class::Refused, "primary_heard", message).remedy(planned));
+        }
+        return;
+    }
+    let (site, force) = (&site, plan.run.options.force);
+    let waiting = plan
+        .run
+        .vms
+        .iter_mut()
+        .filter(|row| row.progress.step == RunStep::Waiting && !state.vm(row.vm).is_failed_over());
+    let asked = waiting.map(|row| async { (ask_peer(node, site, &question::runs(row.vm), DEADLINE).await, row) });
+    for (runs, row) in join_all(asked.collect::<Vec<_>>()).await {
+        let note = match runs {
+            Ok(Some(true)) if !force => {
+                leave_out(
+                    row,
+                    Refusal::new(Class::Refused, "primary_runs", format!("it runs at {site}")).remedy(&planned),
+                );
+                continue;
+            }
+            Ok(Some(true)) => format!("it runs at {site}: it will run twice"),
+            Ok(Some(false)) => format!("it is off at {site}, which answers: a planned failover would lose nothing"),
+            _ => format!("{site} answers, but cannot say whether it runs"),
+        };
+        plan.notes.push((row.vm, note));
+    }
+}
+
+/// Gives each VM that has a replica here its node. One that fits nowhere fails, unless that is forced.
+pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan) {
+    let offers = sight::offers(&parts.node);
+    let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).collect();
+    let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
+    let fit = capacity::fit(state, replicas, &offers);
+    for row in &mut plan.run.vms {
+        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
+        if fit.left_over.contains(&row.vm) && !plan.run.options.force {
+            let short = Refusal::new(Class::Refused, "no_memory", "no node with a copy of it has the memory left");
+            let remedy = "stop other VMs here, or leave some out with --except; --force starts it all the same";
+            (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
+        }
+    }
+    let crowded = fit
+        .crowded(&offers)
+        .map(|(member, count)| format!("{} would run {count} virtual processors, and be slow.", name(state, member)));
+    plan.warnings.extend(crowded);
+}

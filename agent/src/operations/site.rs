@@ -1,0 +1,199 @@
+//! The local API's [`SiteOperations`], and the findings that a report ends with.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunState, RunStatus};
+use landfall_api::shapes::site::{
+    BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
+    SiteProtected, SiteStatus, VmBoot,
+};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::{Caller, WaitSeconds};
+use landfall_proto::message::site::{FilesRequest, GuestSigns, JobAnswer, JobRequest};
+use landfall_proto::model::{SiteChange, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_vm::libvirt::replicas::launching::is_libvirt;
+
+use super::doctor;
+use crate::Agent;
+use crate::decide::report::Report;
+use crate::decide::run_view::{self, state_of};
+use crate::decide::verb::no_failover;
+use crate::failover::test_vm;
+use crate::jobs::{self, ask_node, commands, overview, plans, protecting, screens};
+use crate::node::answers::mismatched;
+use crate::vms::actions::points::{holder_of, point_of};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{name, resolve};
+
+/// How long another node may take for a question.
+const DEADLINE: Duration = Duration::from_secs(15);
+/// How often the owner looks for a run without findings.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The most findings of a report, and the most letters of each.
+const FINDINGS_MAX: usize = 30;
+const LETTERS_MAX: usize = 250;
+
+fn has_result(run: &SiteRun) -> bool {
+    state_of(run) != RunState::Running
+}
+
+/// Has the owner record what `doctor` finds after each run, as long as the agent runs.
+pub async fn record_findings(agent: Agent) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(parts) = agent.control().ok().filter(|parts| parts.node.owner.acting().is_some()) else { continue };
+        let state = parts.node.state();
+        if let Ok((number, _)) =
+            commands::find(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
+        {
+            drop(Box::pin(find_after(&parts, number)).await);
+        }
+    }
+}
+
+async fn find_after(parts: &Parts, run: u64) -> Result<Vec<(String, String)>, Refusal> {
+    let report = doctor::examine(parts, None).await?;
+    let short = |text: String| text.chars().take(LETTERS_MAX).collect::<String>();
+    let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
+    let found: Vec<_> = found.map(|one| (short(format!("{} ({})", one.about, one.code)), short(one.message))).collect();
+    // Without a quorum the report is still written.
+    drop(jobs::commit(&parts.node, SiteChange::Findings(run, found.clone())).await);
+    Ok(found)
+}
+
+#[async_trait]
+impl SiteOperations for Agent {
+    async fn site_status(&self) -> Result<SiteStatus, Refusal> {
+        Ok(overview::status(&self.control()?).await)
+    }
+
+    async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+        protecting::protect(&self.control()?, request).await
+    }
+
+    async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
+        jobs::commit(&self.control()?.node, SiteChange::Protect(None)).await?;
+        self.site_status().await
+    }
+
+    async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal> {
+        let parts = self.control()?;
+        commands::begin(&parts, request, format!("{caller} at {}", parts.node.name)).await
+    }
+
+    async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
+        commands::status(&self.control()?, run)
+    }
+
+    async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
+        commands::cancel(&self.control()?, run, request).await
+    }
+
+    async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
+        let parts = &self.control()?;
+        let state = parts.node.state();
+        let (id, run) = commands::find(&state, run, has_result)?;
+        if !has_result(run) {
+            let refusal = Refusal::new(Class::Refused, "run_under_way", format!("run {id} has no result yet"));
+            return Err(refusal.remedy("`landfall site status` shows how far it is"));
+        }
+        let findings = match &run.findings {
+            Some(findings) => findings.clone(),
+            None => Box::pin(find_after(parts, id)).await?,
+        };
+        let earlier = state
+            .site
+            .runs_with(&run.peer)
+            .filter(|(number, _)| *number < id)
+            .find_map(|(_, run)| run.findings.as_deref());
+        let pictures = run.vms.iter().map(|row| async move { Some((row.vm, screens::fetch(parts, run, row).await?)) });
+        let screenshots: BTreeMap<_, _> = join_all(pictures).await.into_iter().flatten().collect();
+        let report = Report {
+            run: &run_view::status(&state, Some(id), run, None),
+            target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
+            screenshots: &screenshots,
+            findings: &findings,
+            earlier: earlier.unwrap_or_default(),
+        };
+        Ok(RunReport { id, html: report.html() })
+    }
+
+    async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
+        plans::set_boot(&self.control()?, &vm, request).await
+    }
+
+    async fn vm_guest(&self, vm: VmSelector) -> Result<GuestStatus, Refusal> {
+        let parts = self.control()?;
+        let state = parts.node.state();
+        let vm = state.vm(resolve(&parts.node, &vm).await?);
+        let test = vm.test.ok_or_else(|| no_failover(vm.id))?;
+        let JobAnswer::Guest(signs) = ask_node(&parts, test.node, JobRequest::Guest(vm.id), DEADLINE).await? else {
+            return Err(mismatched("its node"));
+        };
+        let (node, running) = (name(&state, test.node), test_vm(test.id));
+        let console = format!("on {node}: `virt-viewer {running}` or `virsh console {running}`");
+        Ok(GuestStatus {
+            has_agent: signs != GuestSigns::Unaskable,
+            proof: if let GuestSigns::Answers(proof) = signs { Some(proof) } else { None },
+            console: vm.spec().filter(|spec| is_libvirt(&spec.launch.command)).map(|_| console),
+        })
+    }
+
+    async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
+        let parts = self.control()?;
+        let (state, id) = (parts.node.state(), resolve(&parts.node, &vm).await?);
+        let started = state.site.runs.iter().filter(|(_, run)| run.arrives);
+        let started =
+            started.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
+        let none = || {
+            Refusal::not_found("screenshot", &vm.to_string())
+                .remedy("`landfall site drill` takes one if the VM has a screen")
+        };
+        let (number, run, row, started_at) = started.last().ok_or_else(none)?;
+        let png = screens::fetch(&parts, run, row).await.ok_or_else(none)?;
+        Ok(Screenshot { run: number, started_at: started_at.into(), png: data_encoding::BASE64.encode(&png) })
+    }
+
+    async fn vm_history(&self, vm: VmSelector) -> Result<Vec<HistorySample>, Refusal> {
+        let parts = self.control()?;
+        let state = parts.node.state();
+        let vm = state.vm(resolve(&parts.node, &vm).await?);
+        let Some(member) = vm.replica.map(|replica| replica.holder).or_else(|| vm.primary?.sender) else {
+            return Ok(Vec::new());
+        };
+        let JobAnswer::History(samples) = ask_node(&parts, member, JobRequest::History(vm.id), DEADLINE).await? else {
+            return Err(mismatched("its node"));
+        };
+        Ok(samples
+            .into_iter()
+            .map(|one| HistorySample { at: one.at.into(), lag_seconds: one.lag_seconds, bytes: one.bytes })
+            .collect())
+    }
+
+    async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
+        let parts = self.control()?;
+        let (vm, member, holder) = holder_of(&parts, &vm).await?;
+        let (point, PointFiles { path, file_system, dir, .. }) =
+            (point_of(&holder.points, request.point)?.sequence, request);
+        let asked =
+            FilesRequest { vm, point, path, file_system, folder: dir.map(|dir| dir.to_string_lossy().into_owned()) };
+        let JobAnswer::Files(found) =
+            ask_node(&parts, member, JobRequest::Files(asked), Duration::from_secs(WaitSeconds::MAX)).await?
+        else {
+            return Err(mismatched("its holder"));
+        };
+        let (file, bytes) = found.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
+        Ok(GuestFiles {
+            point,
+            node: name(&parts.node.state(), member),
+            lines: found.lines,
+            left_out: found.left_out,
+            file,
+            bytes,
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! A VM that comes home runs in its own folder again, from its own images and by the `vm.toml` that it had.
+//!
+//! Until its replication is reversed, that file also has the keys of a failover, and `.coming-home` names the original.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::VmId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::durable::remove;
+
+use super::vm_file::{VM_FILE, VmFile};
+use super::{Inner, durable, unreadable};
+use crate::config::letters;
+use crate::service::{Registration, Terms};
+use crate::site::{HALF_WRITTEN, Reservation, real, refuse_used};
+use crate::vm_path::owner::PRIVATE;
+
+/// The file that names the retired `vm.toml` of a VM that is failed over to its own folder.
+const COMING_HOME: &str = ".coming-home";
+
+/// The folder with a file for each VM whose old images are reserved, which lists them.
+const RESERVED: &str = "reserved";
+
+fn failed(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
+    move |error| unreadable(&path.display().to_string(), &error)
+}
+
+impl Inner {
+    /// The file with which `vm` left this node, and its text.
+    fn retired(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
+        let name = format!("{VM_FILE}.{}", terms.left_by.as_deref().unwrap_or_default());
+        let folders = fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?;
+        let found = folders.flatten().map(|entry| entry.path()).find_map(|folder| {
+            let text = letters::decode(fs::read(folder.join(&name)).ok()?).ok()?;
+            let is_free = !folder.join(VM_FILE).exists() || folder.join(COMING_HOME).exists();
+            (is_free && VmFile::parse(&folder, &text).0.id == Some(vm)).then(|| (folder.join(&name), text))
+        });
+        found.ok_or_else(|| {
+            Refusal::new(Class::Refused, "not_retired", format!("no free folder of this node has {name}"))
+        })
+    }
+
+    pub(super) fn reserve_images(&self, vm: VmId, Reservation { images, terms }: &Reservation) -> Result<(), Refusal> {
+        self.home.check()?;
+        let folder = self.options.path.join(PRIVATE).join(RESERVED);
+        let file = folder.join(vm.to_string());
+        durable::create_folder(&folder).map_err(failed(&folder))?;
+        if images.is_empty() {
+            remove(&file)?;
+            return durable::sync_folder(&folder).map_err(failed(&folder));
+        }
+        self.retired(vm, terms)?;
+        let paths: Vec<PathBuf> = images.iter().map(|image| real(&image.path)).collect();
+        let others: Vec<_> = self.vms().iter().map(|other| other.shown()).collect();
+        refuse_used(vm, images, others.iter().map(|other| &**other))?;
+        let listed = serde_json::to_vec(&paths).map_err(|error| failed(&file)(error.into()))?;
+        durable::replace(&file, &listed).map_err(failed(&file))
+    }
+
+    /// Refuses to start with an image that is half written.
+    pub(super) fn refuse_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
+        let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
+        let lists = lists.filter_map(|list| serde_json::from_slice::<Vec<PathBuf>>(&fs::read(list.path()).ok()?).ok());
+        let Some(path) = lists.flatten().find(|path| file.disks.iter().any(|disk| real(&disk.path) == *path)) else {
+            return Ok(());
+        };
+        let message = format!("{HALF_WRITTEN}: {}", quoted(&path.to_string_lossy()));
+        Err(Refusal::new(Class::Refused, "image_reserved", message).remedy("`landfall site failback` completes it"))
+    }
+
+    /// Registers what a failover starts in the VM's own folder.
+    pub(super) fn register_at_home(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        self.home.check()?;
+        let id = registration.vm.id;
+        let (retired, text) = self.retired(id, terms)?;
+        let (folder, name) = (retired.parent().unwrap_or(&retired), retired.file_name().unwrap_or_default());
+        let mut table: toml::Table = text.parse().map_err(|error| failed(&retired)(std::io::Error::other(error)))?;
+        table.insert("role".to_owned(), "failed_over".into());
+        table.insert("primary".to_owned(), registration.primary.as_str().into());
+        table.insert("epoch".to_owned(), registration.epoch.number().cast_signed().into());
+        if let Some(seed) = registration.run.as_ref().and_then(|run| run.seed.as_ref()) {
+            let path = [("path".to_owned(), seed.to_string_lossy().into_owned().into())];
+            table.insert("seed".to_owned(), toml::Table::from_iter(path).into());
+        }
+        let replica = self.replica_folder(id);
+        if replica != folder {
+            remove(&replica.join(VM_FILE))?;
+            _ = fs::remove_dir(&replica);
+        }
+        durable::replace(&folder.join(COMING_HOME), name.as_encoded_bytes()).map_err(failed(folder))?;
+        durable::replace(&folder.join(VM_FILE), table.to_string().as_bytes()).map_err(failed(folder))
+    }
+}
+
+/// Gives the VM in `folder` the file that it had, if it has come home. Returns whether it has.
+pub(super) fn restore(folder: &Path) -> Result<bool, Refusal> {
+    let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(false) };
+    if folder.join(&name).exists() {
+        fs::rename(folder.join(&name), folder.join(VM_FILE)).map_err(failed(folder))?;
+    }
+    durable::sync_folder(folder).and_then(|()| fs::remove_file(folder.join(COMING_HOME))).map_err(failed(folder))?;
+    Ok(true)
+}
+
+/// Takes the file of a failover out of the VM's own `folder`, if it is there: the VM is a replica again.
+pub(super) fn withdraw(folder: &Path) -> Result<(), Refusal> {
+    let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(()) };
+    // Without the retired file, `vm.toml` is the original.
+    if folder.join(name).exists() {
+        remove(&folder.join(VM_FILE))?;
+    }
+    durable::sync_folder(folder).and_then(|()| fs::remove_file(folder.join(COMING_HOME))).map_err(failed(folder))
+}

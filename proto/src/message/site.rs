@@ -1,0 +1,171 @@
+//! What agents ask each other about a site as a whole: its plan, its runs and its test network.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{UnixMillis, VmId, VmName};
+use crate::model::{Boot, PromotionId, Proven, SiteRun, VmPlan};
+use crate::refusal::Refusal;
+
+/// A request of a paired cluster. It only ever concerns VMs that are replicated between the two.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteRequest {
+    /// These are the plans of our VMs.
+    Plans(Vec<(VmId, VmPlan)>),
+    /// These VMs of ours have no replica.
+    Unprotected(Vec<VmName>),
+    /// Your VMs have booted in our drills.
+    Proofs(Vec<(VmId, Proven)>),
+    /// An operator has given this VM its order and port.
+    Boot(VmId, Boot),
+    /// These VMs are to move to you: begin your half of the run.
+    Arrive {
+        /// Our half.
+        run: Box<SiteRun>,
+        /// Only say what you would do.
+        check: bool,
+    },
+    /// How far is your half of this run?
+    Half(PromotionId),
+    /// Bring our VMs home. The run names them, or none for all but those that it leaves out.
+    Failback {
+        /// What an operator has asked here.
+        run: Box<SiteRun>,
+        /// Only say what you would do.
+        check: bool,
+    },
+    /// An operator wants this run cancelled.
+    Cancel(PromotionId),
+}
+
+/// A run as it would begin, with what a person should know before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunPlan {
+    /// The run.
+    pub run: SiteRun,
+    /// What happens to single VMs beside the usual.
+    pub notes: Vec<(VmId, String)>,
+    /// What to think of before.
+    pub warnings: Vec<String>,
+    /// Why it would be refused.
+    pub blockers: Vec<Refusal>,
+}
+
+/// The answer to a [`SiteRequest`] that has more to say than "done".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteAnswer {
+    /// To Arrive and Failback.
+    Plan(RunPlan),
+    /// To Half; `None` if there is no such run.
+    Half(Option<SiteRun>),
+}
+
+/// A request of a member, for a run or for the page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobRequest {
+    /// What do you see of these VMs?
+    Signs(Vec<VmId>),
+    /// Give me the picture of this VM's screen in this run, from this byte on.
+    Screenshot {
+        /// The run.
+        run: PromotionId,
+        /// The VM.
+        vm: VmId,
+        /// How much of it the asker has.
+        offset: u64,
+    },
+    /// Pass these Ethernet frames, each with its segment, to your VMs of this drill.
+    Frames(PromotionId, Vec<(String, Vec<u8>)>),
+    /// What have you recorded of this VM's replication during the last day?
+    History(VmId),
+    /// Does the guest of this test failover answer?
+    Guest(VmId),
+    /// List or copy a file of a guest out of a point that you hold.
+    Files(FilesRequest),
+}
+
+/// Which file of a guest is wanted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilesRequest {
+    /// The replica.
+    pub vm: VmId,
+    /// The point.
+    pub point: u64,
+    /// The path in the guest.
+    pub path: String,
+    /// The file system that `path` begins at, if not the guest's root.
+    pub file_system: Option<String>,
+    /// The folder of the holder to copy it into; `None` lists it.
+    pub folder: Option<String>,
+}
+
+/// What was found of a guest's file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundFiles {
+    /// The listing, as `ls -l` writes it.
+    pub lines: Vec<String>,
+    /// How many more lines there are.
+    pub left_out: u64,
+    /// The copy, and its size in bytes.
+    pub written: Option<(String, u64)>,
+}
+
+/// What one node sees of a VM in a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signs {
+    /// What the node does for its failover: a word of `failover status`.
+    pub step: String,
+    /// Why that fails.
+    pub fault: Option<Refusal>,
+    /// Whether the VM runs there; `None` if the node does not know.
+    pub running: Option<bool>,
+    /// Whether the other site has a point of it since this site became its primary.
+    pub is_sent: bool,
+    /// How much of its own images is written; 100 once it can move.
+    pub written_percent: Option<u8>,
+    /// Why it does not run from its own images.
+    pub note: Option<String>,
+    /// The branch that keeps what its old copy wrote.
+    pub branch: Option<PromotionId>,
+    /// What its guest says.
+    pub guest: GuestSigns,
+}
+
+/// Whether a guest has booted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GuestSigns {
+    /// It has not been asked yet.
+    #[default]
+    Unknown,
+    /// The node has no way to ask it.
+    Unaskable,
+    /// This has not answered yet, such as `port 443`.
+    Silent(String),
+    /// This has answered.
+    Answers(String),
+}
+
+/// Some minutes of a VM's replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    /// When they began.
+    pub at: UnixMillis,
+    /// The greatest age of the newest point in them, in seconds.
+    pub lag_seconds: u64,
+    /// The content that was transferred in them.
+    pub bytes: u64,
+}
+
+/// The answer to a [`JobRequest`] that has more to say than "done".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobAnswer {
+    /// To Signs, in the order of the request.
+    Signs(Vec<Signs>),
+    /// To Screenshot; empty after its end.
+    Bytes(Vec<u8>),
+    /// To History, oldest first.
+    History(Vec<Sample>),
+    /// To Guest.
+    Guest(GuestSigns),
+    /// To Files.
+    Files(FoundFiles),
+}

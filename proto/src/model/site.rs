@@ -1,0 +1,283 @@
+//! A site run: one committed goal for many VMs, which the owner carries out by the steps that single VMs have.
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::shorten;
+use crate::id::{Epoch, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use crate::model::{Boot, FailoverStep, PointName, Profile, PromotionId, Protection, Proven, VmPlan};
+use crate::refusal::Refusal;
+
+/// What a run is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Goal {
+    /// The VMs' site is lost, and their replicas start.
+    Failover,
+    /// The VMs move to the other site without loss, and replicate back.
+    Move,
+    /// The VMs are protected again, move home, and replicate back.
+    Failback,
+    /// Copies of the VMs start on a test network.
+    Drill,
+}
+
+impl Goal {
+    /// Whether both sites take part, each with a run of its own.
+    pub fn has_two_halves(self) -> bool {
+        matches!(self, Self::Move | Self::Failback)
+    }
+}
+
+/// How far a VM is in a run. It only moves forward, and each goal skips some steps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunStep {
+    /// It waits for its turn.
+    #[default]
+    Waiting,
+    /// It gets a replica at the site that it will move to.
+    Protecting,
+    /// That site writes the differences into the VM's own images.
+    Writing,
+    /// It can move.
+    Prepared,
+    /// It shuts down, and its last changes are sent.
+    Stopping,
+    /// It is off, and the other site has all that it wrote.
+    Stopped,
+    /// The right to run it goes to the other site.
+    Released,
+    /// It is being started.
+    Starting,
+    /// It runs, and has not answered yet.
+    Booting,
+    /// It has answered, or is not waited for any more.
+    Booted,
+    /// It is protected again; in a drill, its point is read back.
+    Finishing,
+    /// It has reached the goal.
+    Done,
+    /// It has not.
+    Failed,
+    /// The run was cancelled.
+    Cancelled,
+    /// It takes no part.
+    LeftOut,
+}
+
+impl RunStep {
+    /// Whether the run does nothing more for the VM, unless it is cancelled.
+    pub fn is_over(self) -> bool {
+        self >= Self::Done
+    }
+}
+
+/// What a run knows of one VM so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// How far it is.
+    pub step: RunStep,
+    /// Since when.
+    pub since: UnixMillis,
+    /// How much of a long step is done.
+    pub percent: Option<u8>,
+    /// Whether it moves without being started, because it was off.
+    pub stays_off: bool,
+    /// The node that starts it.
+    pub node: Option<NodeName>,
+    /// The point that it starts from.
+    pub point: Option<PointName>,
+    /// The instant of that point.
+    pub taken_at: Option<UnixMillis>,
+    /// Its failover or test.
+    pub failover: Option<PromotionId>,
+    /// When it was seen to run.
+    pub started_at: Option<UnixMillis>,
+    /// When it answered, and how.
+    pub proof: Option<(UnixMillis, String)>,
+    /// When its point had been read back, and how many milliseconds that took.
+    pub verified: Option<(UnixMillis, u64)>,
+    /// What is not as it should be, although the VM has reached the goal.
+    pub note: Option<String>,
+    /// The branch that keeps what its old copy wrote.
+    pub branch: Option<PromotionId>,
+    /// What holds it up, and since when.
+    pub obstacle: Option<(Refusal, UnixMillis)>,
+    /// Why it has failed, or is left out.
+    pub fault: Option<Refusal>,
+}
+
+impl Progress {
+    /// The same at the next `step`.
+    #[must_use]
+    pub fn at(&self, step: RunStep, now: UnixMillis) -> Self {
+        Self { step, since: now, percent: None, obstacle: None, ..self.clone() }
+    }
+
+    /// The same with texts of at most `bytes` each: guests and other sites write some of them.
+    #[must_use]
+    pub fn bounded(mut self, bytes: usize) -> Self {
+        let proof = self.proof.as_mut().map(|(_, proof)| proof);
+        self.note.iter_mut().chain(proof).for_each(|text| shorten(text, bytes));
+        let obstacle = self.obstacle.as_mut().map(|(refusal, _)| refusal);
+        self.fault.iter_mut().chain(obstacle).for_each(|refusal| shorten_refusal(refusal, bytes));
+        self
+    }
+}
+
+fn shorten_refusal(refusal: &mut Refusal, bytes: usize) {
+    shorten(&mut refusal.code, 64);
+    shorten(&mut refusal.message, bytes);
+    refusal.field = None;
+    refusal.remedy.iter_mut().for_each(|remedy| shorten(remedy, bytes));
+}
+
+/// One VM of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunVm {
+    /// The VM.
+    pub vm: VmId,
+    /// Its name: data only.
+    pub name: VmName,
+    /// Its order and port when the run began.
+    pub boot: Boot,
+    /// How far it is.
+    pub progress: Progress,
+}
+
+/// What an operator has asked of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunOptions {
+    /// Each VM starts from its newest point before this time.
+    pub before: Option<UnixMillis>,
+    /// The VMs move at this time.
+    pub start_at: Option<UnixMillis>,
+    /// VMs start although they may run at their own site.
+    pub force: bool,
+    /// No point is read back before its VM starts, nor after a drill.
+    pub skip_verify: bool,
+    /// The VMs of a drill keep running.
+    pub keep: bool,
+}
+
+/// A run, or this site's half of one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteRun {
+    /// Random, and the same in both halves.
+    pub token: PromotionId,
+    /// What it is for.
+    pub goal: Goal,
+    /// The other site.
+    pub peer: Fqdn,
+    /// Whether the VMs start at this site.
+    pub arrives: bool,
+    /// Who began it.
+    pub by: String,
+    /// What was asked.
+    pub options: RunOptions,
+    /// When it began.
+    pub begun_at: UnixMillis,
+    /// When it ended.
+    pub ended_at: Option<UnixMillis>,
+    /// Whether it is taken back.
+    pub cancelled: bool,
+    /// Why it was taken back, if no person did that.
+    pub fault: Option<Refusal>,
+    /// Its VMs in boot order.
+    pub vms: Vec<RunVm>,
+    /// What `doctor` found after its end: the name of each finding, and its message.
+    pub findings: Option<Vec<(String, String)>>,
+}
+
+impl SiteRun {
+    /// The most VMs of a run: it travels in one frame.
+    pub const VMS_MAX: usize = 200;
+
+    /// The most bytes of a text in it.
+    pub const TEXT_MAX: usize = 500;
+
+    /// The row of a VM.
+    pub fn row(&self, vm: VmId) -> Option<&RunVm> {
+        self.vms.iter().find(|row| row.vm == vm)
+    }
+
+    /// The rows that take part.
+    pub fn taking_part(&self) -> impl Iterator<Item = &RunVm> + Clone {
+        self.vms.iter().filter(|row| row.progress.step != RunStep::LeftOut)
+    }
+
+    /// Whether a VM or the run itself has failed.
+    pub fn has_failed(&self) -> bool {
+        self.fault.is_some() || self.taking_part().any(|row| row.progress.fault.is_some())
+    }
+
+    /// The same within one frame: the more VMs have something to say, the shorter their texts are.
+    #[must_use]
+    pub fn bounded(mut self) -> Self {
+        let texts = |Progress { proof, note, obstacle, fault, .. }: &Progress| {
+            let refusals = usize::from(obstacle.is_some()) + usize::from(fault.is_some());
+            usize::from(proof.is_some()) + usize::from(note.is_some()) + 2 * refusals
+        };
+        let count: usize = self.vms.iter().map(|row| texts(&row.progress)).sum();
+        let bytes = (16_000 / count.max(1)).min(Self::TEXT_MAX);
+        self.vms.iter_mut().for_each(|row| row.progress = std::mem::take(&mut row.progress).bounded(bytes));
+        self.fault.iter_mut().for_each(|fault| shorten_refusal(fault, Self::TEXT_MAX));
+        shorten(&mut self.by, 200);
+        Self { findings: None, ..self }
+    }
+}
+
+/// A change of what a cluster has committed about its site as a whole.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteChange {
+    /// Sets or ends the rule that every VM is replicated.
+    Protect(Option<Protection>),
+    /// The rule leaves this VM alone until its replication is enabled.
+    Exempt(VmId),
+    /// Sets a VM's order and port.
+    Boot(VmId, Boot),
+    /// The sender has seen a VM so.
+    Profile(VmId, Profile),
+    /// A peer's plans for VMs whose replicas are here.
+    Plans(Fqdn, Vec<(VmId, VmPlan)>),
+    /// A peer's VMs that have no replica.
+    Unprotected(Fqdn, Vec<VmName>),
+    /// When VMs of this cluster last booted in a drill of this peer.
+    Proofs(Fqdn, Vec<(VmId, Proven)>),
+    /// Begins a run, and gives it the next number.
+    Begin(Box<SiteRun>),
+    /// Moves one VM of a run on, together with a step of its failover.
+    Advance {
+        /// The run's number.
+        run: u64,
+        /// The VM.
+        vm: VmId,
+        /// The step that this was decided on: a late proposal of an earlier owner finds another one.
+        from: RunStep,
+        /// What holds afterwards.
+        progress: Box<Progress>,
+        /// What is done for it.
+        step: Option<Box<FailoverStep>>,
+    },
+    /// All VMs of this run are off and sent: their nodes may release them.
+    Release(u64),
+    /// Takes a run back, with the reason if no person wants that.
+    Cancel(u64, Option<Refusal>),
+    /// Ends a run.
+    End(u64),
+    /// What `doctor` has found after a run.
+    Findings(u64, Vec<(String, String)>),
+    /// The holder has this point now.
+    Arrived {
+        /// The replica.
+        vm: VmId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// Its newest point.
+        point: PointName,
+        /// Whether it becomes a kept point.
+        keep: bool,
+        /// The kept points that go.
+        drop: Vec<u64>,
+    },
+}

@@ -1,0 +1,170 @@
+//! Golden bytes of what concerns a site as a whole.
+
+use landfall_proto::id::UnixMillis;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::site::{
+    FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest,
+};
+use landfall_proto::model::{
+    Attachment, Boot, Command, FailoverStep, Frequency, Goal, Profile, Progress, Protection, Proven, RunOptions,
+    RunStep, RunVm, SiteChange, SiteRun, VmPlan,
+};
+
+use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
+
+const BOOT: Boot = Boot { order: 2, port: Some(5432) };
+const PROVEN: Proven = Proven { at: UnixMillis(30), after_ms: 48_000 };
+
+fn plan() -> VmPlan {
+    let addresses = vec![[10, 1, 0, 5].into()];
+    let adapters = vec![Attachment { mac: "52:54:00:aa:bb:01".into(), network: "br0".into(), addresses }];
+    VmPlan {
+        boot: BOOT,
+        profile: Profile { memory: 2 << 30, processors: 4, adapters, off_since: Some(UnixMillis(31)) },
+    }
+}
+
+fn progress() -> Progress {
+    Progress {
+        step: RunStep::Booted,
+        since: UnixMillis(32),
+        percent: Some(40),
+        stays_off: true,
+        node: Some(node("r1")),
+        point: Some(point_name()),
+        taken_at: Some(UnixMillis(33)),
+        failover: Some(promotion_id()),
+        started_at: Some(UnixMillis(34)),
+        proof: Some((UnixMillis(35), "port 5432".into())),
+        verified: Some((UnixMillis(36), 900)),
+        note: Some("a note".into()),
+        branch: Some(promotion_id()),
+        obstacle: Some((refusal(), UnixMillis(37))),
+        fault: Some(refusal()),
+    }
+}
+
+fn run() -> SiteRun {
+    let (before, start_at) = (Some(UnixMillis(38)), Some(UnixMillis(39)));
+    SiteRun {
+        token: promotion_id(),
+        goal: Goal::Failback,
+        peer: cap(),
+        arrives: true,
+        by: "root at r1".into(),
+        options: RunOptions { before, start_at, force: true, skip_verify: false, keep: true },
+        begun_at: UnixMillis(40),
+        ended_at: Some(UnixMillis(41)),
+        cancelled: false,
+        fault: Some(refusal()),
+        vms: vec![RunVm { vm: vm(), name: "db".parse().unwrap(), boot: BOOT, progress: progress() }],
+        findings: Some(vec![("drill_failed".into(), "db".into())]),
+    }
+}
+
+fn changes() -> Vec<SiteChange> {
+    let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
+    vec![
+        SiteChange::Protect(Some(Protection { to: cap(), frequency: Frequency::FiveSeconds, recovery_points: 12 })),
+        SiteChange::Exempt(vm()),
+        SiteChange::Boot(vm(), BOOT),
+        SiteChange::Profile(vm(), plan().profile),
+        SiteChange::Plans(cap(), vec![(vm(), plan())]),
+        SiteChange::Unprotected(cap(), vec!["scan".parse().unwrap()]),
+        SiteChange::Proofs(cap(), vec![(vm(), PROVEN)]),
+        SiteChange::Begin(Box::new(run())),
+        SiteChange::Advance { run: 1, vm: vm(), from: RunStep::Booting, progress: Box::new(progress()), step },
+        SiteChange::Release(1),
+        SiteChange::Cancel(1, Some(refusal())),
+        SiteChange::End(1),
+        SiteChange::Findings(1, run().findings.unwrap()),
+        SiteChange::Arrived { vm: vm(), epoch: epoch(3), point: point_name(), keep: true, drop: vec![4] },
+    ]
+}
+
+fn site_requests() -> [SiteRequest; 8] {
+    [
+        SiteRequest::Plans(vec![(vm(), plan())]),
+        SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
+        SiteRequest::Proofs(vec![(vm(), PROVEN)]),
+        SiteRequest::Boot(vm(), BOOT),
+        SiteRequest::Arrive { run: Box::new(run()), check: true },
+        SiteRequest::Half(promotion_id()),
+        SiteRequest::Failback { run: Box::new(run()), check: false },
+        SiteRequest::Cancel(promotion_id()),
+    ]
+}
+
+fn site_answers() -> [SiteAnswer; 2] {
+    let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
+    [
+        SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
+        SiteAnswer::Half(Some(run())),
+    ]
+}
+
+fn job_requests() -> [JobRequest; 6] {
+    let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
+    [
+        JobRequest::Signs(vec![vm()]),
+        JobRequest::Screenshot { run: promotion_id(), vm: vm(), offset: 4096 },
+        JobRequest::Frames(promotion_id(), vec![("br0".into(), vec![0xff; 14])]),
+        JobRequest::History(vm()),
+        JobRequest::Guest(vm()),
+        JobRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
+    ]
+}
+
+fn job_answers() -> [JobAnswer; 5] {
+    let signs = Signs {
+        step: "running".into(),
+        fault: Some(refusal()),
+        running: Some(true),
+        is_sent: false,
+        written_percent: Some(40),
+        note: Some("a note".into()),
+        branch: Some(promotion_id()),
+        guest: GuestSigns::Silent("port 80".into()),
+    };
+    [
+        JobAnswer::Signs(vec![signs]),
+        JobAnswer::Bytes(vec![0x89, b'P']),
+        JobAnswer::History(vec![Sample { at: UnixMillis(42), lag_seconds: 31, bytes: 4096 }]),
+        JobAnswer::Guest(GuestSigns::Unaskable),
+        JobAnswer::Files(FoundFiles { lines: vec!["fstab".into()], left_out: 2, written: Some(("/srv/a".into(), 9)) }),
+    ]
+}
+
+pub fn commands() -> impl Iterator<Item = Command> {
+    changes().into_iter().map(|change| Command::Site(Form, Box::new(change)))
+}
+
+pub fn requests() -> Vec<ControlRequest> {
+    let site = site_requests().map(|request| ControlRequest::Site(Form, Box::new(request)));
+    site.into_iter().chain(job_requests().map(|request| ControlRequest::Job(Form, Box::new(request)))).collect()
+}
+
+pub fn answers() -> Vec<ControlAnswer> {
+    let site = site_answers().map(|answer| ControlAnswer::Site(Form, Box::new(answer)));
+    site.into_iter().chain(job_answers().map(|answer| ControlAnswer::Job(Form, Box::new(answer)))).collect()
+}
+
+#[test]
+fn sites_and_their_runs() {
+    use RunStep::{
+        Booted, Booting, Cancelled, Done, Failed, Finishing, LeftOut, Prepared, Protecting, Released, Starting,
+        Stopped, Stopping, Waiting, Writing,
+    };
+    check_all("site_change", &changes());
+    check_all("site_request", &site_requests());
+    check_all("site_answer", &site_answers());
+    check_all("job_request", &job_requests());
+    check_all("job_answer", &job_answers());
+    check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill]);
+    let before = [Waiting, Protecting, Writing, Prepared, Stopping, Stopped, Released];
+    let after = [Starting, Booting, Booted, Finishing, Done, Failed, Cancelled, LeftOut];
+    check_all("run_step", &[&before[..], &after].concat());
+    let (silent, answers) = (GuestSigns::Silent("port 80".into()), GuestSigns::Answers("guest agent".into()));
+    check_all("guest_signs", &[GuestSigns::Unknown, GuestSigns::Unaskable, silent, answers]);
+}

@@ -1,0 +1,253 @@
+//! Site runs: beginning one, moving its VMs on, taking it back. What comes next is the owner's decision.
+//!
+//! A step of a failover is committed in one entry with the VM's progress. So nothing starts or stops for a run that was
+//! cancelled, whatever an earlier owner still proposes.
+
+use std::collections::BTreeSet;
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::{
+    Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, RunStep, RunVm, SiteRun,
+};
+use landfall_proto::{Class, Refusal};
+
+use super::{Entry, SiteState, State};
+use crate::limits;
+
+/// When a VM that was handed over to this cluster starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// As soon as it can.
+    Now,
+    /// When its order comes.
+    Later,
+    /// Not at all: it was off where it comes from.
+    Never,
+}
+
+impl SiteState {
+    /// The runs that have not ended: at most one for each peer.
+    pub fn active(&self) -> impl Iterator<Item = (u64, &SiteRun)> {
+        self.runs.iter().filter(|(_, run)| run.ended_at.is_none()).map(|(number, run)| (*number, run))
+    }
+
+    /// The runs with `peer`, newest first.
+    pub fn runs_with<'a>(&'a self, peer: &Fqdn) -> impl Iterator<Item = (u64, &'a SiteRun)> + use<'a> {
+        let all = self.runs.iter().filter(|(_, run)| run.peer == *peer);
+        all.map(|(number, run)| (*number, run)).collect::<Vec<_>>().into_iter().rev()
+    }
+
+    /// This site's half of the run `token` with `peer`.
+    pub fn half(&self, peer: &Fqdn, token: PromotionId) -> Option<(u64, &SiteRun)> {
+        self.runs_with(peer).find(|(_, run)| run.token == token)
+    }
+
+    /// The run that still works on `vm`, and the VM's row in it.
+    pub fn run_of(&self, vm: VmId) -> Option<(&SiteRun, &RunVm)> {
+        self.active().find_map(|(_, run)| Some((run, run.row(vm).filter(|row| !row.progress.step.is_over())?)))
+    }
+
+    /// Whether a failover of the site will start `vm`, so that its replica takes no more change sets.
+    pub fn awaits_start(&self, vm: VmId) -> bool {
+        self.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && !run.cancelled)
+    }
+
+    /// Whether the node that has shut `vm` down must wait for the other VMs of its run.
+    pub fn holds_release(&self, vm: VmId) -> bool {
+        self.run_of(vm).is_some_and(|(run, row)| !run.arrives && row.progress.step < RunStep::Released)
+    }
+}
+
+fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+    Refusal::new(Class::Refused, code, message).remedy(remedy)
+}
+
+fn overtaken(run: u64) -> Refusal {
+    refused("run_moved_on", format!("site run {run} has moved on meanwhile"), "see `landfall site status`")
+}
+
+impl State {
+    /// When the failed-over `vm` starts.
+    pub fn start_of(&self, vm: VmId) -> Start {
+        let is_planned = self.promotions.get(&vm).is_some_and(|promotion| promotion.order.is_some());
+        match self.site.run_of(vm).filter(|(run, _)| is_planned && run.arrives && run.goal.has_two_halves()) {
+            Some((_, row)) if row.progress.stays_off => Start::Never,
+            Some((_, row)) if row.progress.step < RunStep::Starting => Start::Later,
+            _ => Start::Now,
+        }
+    }
+
+    /// A step that is not a run's. A VM that a run is to move cannot leave alone.
+    pub(super) fn single_failover(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
+        if !matches!(step, FailoverStep::Depart { .. }) || !self.site.holds_release(vm) {
+            return self.failover(entry, vm, step);
+        }
+        let remedy = "`landfall site status` shows how far that is; `landfall site cancel` takes it back";
+        Err(refused("site_run", format!("VM {vm} moves with its whole site"), remedy).field("vm"))
+    }
+
+    /// Why a run of this `goal` cannot begin with `peer`. A failover ends a drill, or a move that has not arrived.
+    pub fn refuse_run(&self, peer: &Fqdn, goal: Goal) -> Result<(), Refusal> {
+        let Some((number, other)) = self.site.active().find(|(_, run)| run.peer == *peer) else { return Ok(()) };
+        let gives_way = match other.goal {
+            Goal::Drill => goal != Goal::Drill,
+            Goal::Move | Goal::Failback => goal == Goal::Failover && other.arrives,
+            Goal::Failover => false,
+        };
+        if gives_way {
+            return Ok(());
+        }
+        let remedy = "`landfall site status` shows how far it is; `landfall site cancel` takes it back";
+        Err(refused("site_run", format!("site run {number} with {peer} has not ended"), remedy))
+    }
+
+    pub(super) fn begin_run(&mut self, entry: Entry, run: &SiteRun) -> Result<(), Refusal> {
+        if self.site.half(&run.peer, run.token).is_some() {
+            return Ok(());
+        }
+        self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
+        Self::room(run.vms.len().saturating_sub(1), SiteRun::VMS_MAX, "VMs in one run")?;
+        let mut seen = BTreeSet::new();
+        let is_foreign = |row: &&RunVm| !seen.insert(row.vm) || self.vm(row.vm).peer() != Some(&run.peer);
+        if let Some(row) = run.taking_part().find(is_foreign) {
+            return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
+        }
+        self.refuse_run(&run.peer, run.goal)?;
+        let other = self.site.active().find(|(_, other)| other.peer == run.peer).map(|(number, _)| number);
+        other.into_iter().for_each(|number| self.give_run_up(entry, number, None));
+        let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
+        let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
+        run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
+        // One peer's runs must not push another's out: they go first.
+        let ended = |peer: Option<&Fqdn>| {
+            let mut all = self.site.runs.iter().filter(|(_, old)| old.ended_at.is_some());
+            all.find(|(_, old)| peer.is_none_or(|peer| old.peer == *peer)).map(|(number, _)| *number)
+        };
+        let has_many = self.site.runs_with(&run.peer).count() > limits::SITE_RUNS / 4;
+        if let Some(oldest) = ended(has_many.then_some(&run.peer)).filter(|_| self.site.runs.len() >= limits::SITE_RUNS)
+        {
+            self.site.runs.take(&oldest);
+        }
+        self.site.runs.put(number, run);
+        Ok(())
+    }
+
+    pub(super) fn advance(
+        &mut self,
+        entry: Entry,
+        (number, vm, from): (u64, VmId, RunStep),
+        progress: &Progress,
+        step: Option<&FailoverStep>,
+    ) -> Result<(), Refusal> {
+        let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none()).ok_or_else(|| overtaken(number))?;
+        let (is_current, goal) = (run.row(vm).is_some_and(|row| row.progress.step == from), run.goal);
+        let takes_back = matches!(step, None | Some(FailoverStep::Withdraw { .. }));
+        if !is_current || progress.step < from || (run.cancelled && !takes_back) {
+            return Err(overtaken(number));
+        }
+        let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
+        if let Some(step) = step {
+            self.failover(entry, vm, step)?;
+        }
+        match step {
+            Some(FailoverStep::Test { id, point, .. } | FailoverStep::Promote { id, point, .. }) => {
+                (progress.failover, progress.point) = (Some(*id), Some(*point));
+            }
+            Some(FailoverStep::Depart { id }) => progress.failover = Some(*id),
+            _ => {}
+        }
+        if let (Goal::Drill, Some((at, _)), Some(started)) = (goal, &progress.proof, progress.started_at)
+            && self.replicas.contains(&vm)
+        {
+            self.site.proven.put(vm, Proven { at: *at, after_ms: at.0.saturating_sub(started.0) });
+        }
+        if let Some(row) = self.site.runs.edit(&number).and_then(|run| run.vms.iter_mut().find(|row| row.vm == vm)) {
+            row.progress = progress;
+        }
+        Ok(())
+    }
+
+    pub(super) fn release_run(&mut self, entry: Entry, number: u64) -> Result<(), Refusal> {
+        let is_held = |row: &RunVm| {
+            let departure = self.departures.get(&row.vm).map(|departure| departure.id);
+            row.progress.step == RunStep::Stopped && departure.is_some() && departure == row.progress.failover
+        };
+        let run = self.site.runs.get(&number);
+        if !run.is_some_and(|run| run.ended_at.is_none() && run.taking_part().all(is_held)) {
+            return Err(overtaken(number));
+        }
+        let rows = self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms);
+        for row in rows.filter(|row| row.progress.step == RunStep::Stopped) {
+            row.progress = row.progress.at(RunStep::Released, entry.at);
+        }
+        Ok(())
+    }
+
+    /// Why a move can no longer be cancelled.
+    pub fn refuse_released(&self, run: &SiteRun) -> Result<(), Refusal> {
+        let has_left = |row: &RunVm| {
+            let is_taken = self.promotions.get(&row.vm).is_some_and(|promotion| promotion.order.is_some());
+            (run.arrives && is_taken) || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
+        };
+        if !run.goal.has_two_halves() || !run.taking_part().any(has_left) {
+            return Ok(());
+        }
+        let remedy = "let it end; `landfall site failover SITE` at the VMs' new site then moves them back without loss";
+        Err(refused("released", "the VMs are already handed over".to_owned(), remedy))
+    }
+
+    pub(super) fn cancel_run(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) -> Result<(), Refusal> {
+        let run = self.site.runs.get(&number).ok_or_else(|| Refusal::not_found("run", &number.to_string()))?;
+        if run.goal != Goal::Failover {
+            if run.ended_at.is_none() {
+                self.refuse_released(run)?;
+                self.give_run_up(entry, number, why);
+            }
+            return Ok(());
+        }
+        // A failover is taken back VM by VM, also after its end.
+        let other = self.site.active().find(|(other, active)| *other != number && active.peer == run.peer);
+        if let Some((other, _)) = other {
+            let remedy = "cancel that one first: `landfall site cancel`";
+            return Err(refused("site_run", format!("site run {other} has not ended"), remedy));
+        }
+        if let Some(run) = self.site.runs.edit(&number) {
+            (run.cancelled, run.ended_at) = (true, None);
+        }
+        Ok(())
+    }
+
+    /// Ends a drill or a move where it is. VMs that were shut down for it and are not released start again.
+    fn give_run_up(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
+        let Some(run) = self.site.runs.edit(&number) else { return };
+        // A drill that only keeps its VMs running has its result.
+        run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();
+        run.fault = why.cloned();
+        for row in &mut run.vms {
+            let departure =
+                self.departures.get(&row.vm).filter(|departure| Some(departure.id) == row.progress.failover);
+            if departure.is_some_and(|departure| departure.state == DepartureState::Preparing) {
+                self.departures.take(&row.vm);
+            }
+            if !row.progress.step.is_over() {
+                row.progress = row.progress.at(RunStep::Cancelled, entry.at);
+            }
+        }
+        self.end_run(entry, number);
+    }
+
+    /// Ends a run, and with a drill its tests.
+    pub(super) fn end_run(&mut self, entry: Entry, number: u64) {
+        let Some(run) = self.site.runs.edit(&number) else { return };
+        run.ended_at.get_or_insert(entry.at);
+        for row in &run.vms {
+            if self.tests.get(&row.vm).is_some_and(|test| Some(test.id) == row.progress.failover) {
+                self.tests.take(&row.vm);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "run_tests.rs"]
+mod tests;

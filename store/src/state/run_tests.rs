@@ -1,0 +1,78 @@
+use landfall_proto::id::{Root, UnixMillis};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Boot, Command, PointName, RunOptions, SiteChange};
+
+use super::super::fixture::{Bench, cap, vm};
+use super::*;
+
+const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
+
+fn site(change: SiteChange) -> Command {
+    Command::Site(Form, Box::new(change))
+}
+
+fn begin(goal: Goal, token: u128) -> Command {
+    let vms = vec![RunVm { vm: vm(1).id, name: vm(1).name, boot: Boot::default(), progress: Progress::default() }];
+    let (token, peer, by, options, begun_at) =
+        (PromotionId(token), cap('p'), String::new(), RunOptions::default(), UnixMillis(0));
+    let run = SiteRun {
+        token,
+        goal,
+        peer,
+        arrives: true,
+        by,
+        options,
+        begun_at,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms,
+        findings: None,
+    };
+    site(SiteChange::Begin(Box::new(run)))
+}
+
+fn start(run: u64, step: FailoverStep) -> Command {
+    let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
+    site(SiteChange::Advance { run, vm: vm(1).id, from: RunStep::Waiting, progress, step: Some(Box::new(step)) })
+}
+
+#[test]
+fn a_failover_ends_a_drill_and_nothing_starts_once_it_is_cancelled() {
+    let (mut bench, [holder, ..]) = Bench::ready();
+    bench.state.level = Level(4);
+    let epoch = bench.acknowledged(1, holder, &[]);
+    bench.ok(begin(Goal::Drill, 1));
+    bench.ok(start(1, FailoverStep::Test { epoch, id: PromotionId(8), point: POINT }));
+    assert_eq!(bench.refused(start(1, FailoverStep::Test { epoch, id: PromotionId(9), point: POINT })), "run_moved_on");
+    assert_eq!(bench.refused(begin(Goal::Drill, 2)), "site_run");
+
+    bench.ok(begin(Goal::Failover, 3));
+    assert!(bench.state.tests.is_empty() && bench.state.site.awaits_start(vm(1).id));
+    bench.ok(site(SiteChange::Cancel(2, None)));
+    let promote = FailoverStep::Promote {
+        epoch,
+        id: PromotionId(9),
+        point: POINT,
+        loss: Default::default(),
+        if_died: Default::default(),
+    };
+    assert_eq!(bench.refused(start(2, promote)), "run_moved_on");
+    assert!(bench.state.promotions.is_empty() && !bench.state.site.awaits_start(vm(1).id));
+}
+
+#[test]
+fn only_this_site_removes_a_replica_with_kept_points_and_a_snapshot_has_them() {
+    let (mut bench, [holder, ..]) = Bench::ready();
+    bench.state.level = Level(4);
+    let (vm, epoch) = (vm(1).id, bench.acknowledged(1, holder, &[]));
+    bench.ok(site(SiteChange::Arrived { vm, epoch, point: POINT, keep: true, drop: Vec::new() }));
+    bench.ok(begin(Goal::Drill, 1));
+    bench.ok(Command::RemoveReplica { vm, primary: Some(cap('p')) });
+    assert!(bench.state.replicas.contains(&vm) && bench.state.site.kept(vm, 3).is_some());
+    let mut restored = SiteState::default();
+    bench.state.site.rows().for_each(|row| restored.take_row(row));
+    assert_eq!(restored, bench.state.site);
+    bench.ok(Command::RemoveReplica { vm, primary: None });
+    assert!(bench.state.site.kept(vm, 3).is_none() && bench.state.site.ended.is_empty());
+}

@@ -1,0 +1,200 @@
+//! The site as a whole: the rule that protects every VM, the plan, and the tables of runs and kept points.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
+use landfall_proto::level::Level;
+use landfall_proto::model::{
+    Answer, Bandwidth, Boot, KeptPoint, Outcome, Primary, Protection, Proven, SiteChange, SiteRun, VmPlan,
+};
+use serde::{Deserialize, Serialize};
+
+use super::vm::check_points;
+use super::{Entry, State, Table};
+use crate::limits;
+
+/// What is committed about the site as a whole. All of it belongs to level 4.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SiteState {
+    /// The rule that every VM is replicated.
+    pub protection: Option<Protection>,
+    /// VMs whose replication an operator has ended under that rule.
+    pub exempt: Table<VmId, ()>,
+    /// The plans of replicated VMs, at both of their sites.
+    pub plans: Table<VmId, VmPlan>,
+    /// When each last booted in a drill.
+    pub proven: Table<VmId, Proven>,
+    /// The names of each peer's VMs that have no replica.
+    pub unprotected: Table<Fqdn, Vec<VmName>>,
+    /// How VMs were sent from here before they left.
+    sent_as: Table<VmId, SentAs>,
+    /// The latest runs, by number.
+    pub runs: Table<u64, SiteRun>,
+    /// Kept points, by VM and sequence number.
+    pub(super) kept: Table<(VmId, u64), KeptPoint>,
+    /// Of each replica: which point was its newest at some times of this site's clock, oldest first.
+    pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
+    /// Replicas that stay only for their kept points, and when their primary ended them.
+    pub ended: Table<VmId, UnixMillis>,
+}
+
+/// The options of a primary that its replica does not have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SentAs {
+    pub(super) limit: Option<Bandwidth>,
+    pub(super) excluded: Vec<DiskTarget>,
+}
+
+/// One row of a snapshot.
+#[derive(Serialize, Deserialize)]
+pub(super) enum SiteRow {
+    Protection(Protection),
+    Exempt(VmId),
+    Plan(VmId, VmPlan),
+    Proven(VmId, Proven),
+    Unprotected(Fqdn, Vec<VmName>),
+    SentAs(VmId, SentAs),
+    Run(u64, Box<SiteRun>),
+    Kept(VmId, u64, Box<KeptPoint>),
+    Arrivals(VmId, Vec<(u64, UnixMillis)>),
+    Ended(VmId, UnixMillis),
+}
+
+impl SiteState {
+    /// A VM's order and port.
+    pub fn boot(&self, vm: VmId) -> Boot {
+        self.plans.get(&vm).map(|plan| plan.boot).unwrap_or_default()
+    }
+
+    /// Whether the rule wants `vm` replicated.
+    pub fn protects(&self, vm: VmId) -> bool {
+        self.protection.is_some() && !self.exempt.contains(&vm)
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = SiteRow> {
+        let rule = self.protection.clone().map(SiteRow::Protection).into_iter();
+        rule.chain(self.exempt.keys().map(|vm| SiteRow::Exempt(*vm)))
+            .chain(self.plans.iter().map(|(vm, plan)| SiteRow::Plan(*vm, plan.clone())))
+            .chain(self.proven.iter().map(|(vm, proven)| SiteRow::Proven(*vm, *proven)))
+            .chain(self.unprotected.iter().map(|(peer, names)| SiteRow::Unprotected(peer.clone(), names.clone())))
+            .chain(self.sent_as.iter().map(|(vm, options)| SiteRow::SentAs(*vm, options.clone())))
+            .chain(self.runs.iter().map(|(number, run)| SiteRow::Run(*number, run.clone().into())))
+            .chain(self.kept.iter().map(|((vm, sequence), point)| SiteRow::Kept(*vm, *sequence, point.clone().into())))
+            .chain(self.arrivals.iter().map(|(vm, arrivals)| SiteRow::Arrivals(*vm, arrivals.clone())))
+            .chain(self.ended.iter().map(|(vm, at)| SiteRow::Ended(*vm, *at)))
+    }
+
+    pub(super) fn take_row(&mut self, row: SiteRow) {
+        match row {
+            SiteRow::Protection(rule) => self.protection = Some(rule),
+            SiteRow::Exempt(vm) => self.exempt.put(vm, ()),
+            SiteRow::Plan(vm, plan) => self.plans.put(vm, plan),
+            SiteRow::Proven(vm, proven) => self.proven.put(vm, proven),
+            SiteRow::Unprotected(peer, names) => self.unprotected.put(peer, names),
+            SiteRow::SentAs(vm, options) => self.sent_as.put(vm, options),
+            SiteRow::Run(number, run) => self.runs.put(number, *run),
+            SiteRow::Kept(vm, sequence, point) => self.kept.put((vm, sequence), *point),
+            SiteRow::Arrivals(vm, arrivals) => self.arrivals.put(vm, arrivals),
+            SiteRow::Ended(vm, at) => self.ended.put(vm, at),
+        }
+    }
+
+    /// An operator has ended the replication of `vm`: the rule leaves it alone.
+    pub(super) fn exempt(&mut self, vm: VmId) {
+        if self.exempt.len() < limits::PRIMARIES {
+            self.exempt.put(vm, ());
+        }
+    }
+
+    /// The options with which `vm` was sent from here before it left.
+    pub(super) fn take_sent_as(&mut self, vm: VmId) -> SentAs {
+        self.sent_as.take(&vm).map(|options| SentAs::clone(&options)).unwrap_or_default()
+    }
+
+    /// `vm` is neither a primary nor a replica here any more.
+    pub(super) fn forget(&mut self, vm: VmId) {
+        self.plans.take(&vm);
+        self.proven.take(&vm);
+        self.sent_as.take(&vm);
+        self.arrivals.take(&vm);
+        self.ended.take(&vm);
+        let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
+        kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
+    }
+}
+
+impl State {
+    pub(super) fn change_site(&mut self, entry: Entry, change: &SiteChange) -> Answer {
+        match change {
+            SiteChange::Protect(rule) => self.protect(rule.as_ref())?,
+            SiteChange::Exempt(vm) => self.site.exempt(*vm),
+            SiteChange::Boot(vm, boot) => {
+                boot.check()?;
+                self.change_plan(*vm, |plan| plan.boot = *boot)?;
+            }
+            SiteChange::Profile(vm, profile) => {
+                self.change_plan(*vm, |plan| plan.profile = profile.clone().bounded())?
+            }
+            SiteChange::Plans(from, plans) => self.take_plans(from, plans),
+            SiteChange::Unprotected(from, names) if self.peers.contains(from) => {
+                self.site.unprotected.put(from.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
+            }
+            SiteChange::Unprotected(from, _) => return Err(Refusal::not_found("peer", from.as_str())),
+            SiteChange::Proofs(from, proofs) => {
+                for (vm, proven) in proofs {
+                    if self.primaries.get(vm).is_some_and(|primary| primary.to == *from) {
+                        self.site.proven.put(*vm, *proven);
+                    }
+                }
+            }
+            SiteChange::Begin(run) => self.begin_run(entry, run)?,
+            SiteChange::Advance { run, vm, from, progress, step } => {
+                self.advance(entry, (*run, *vm, *from), progress, step.as_deref())?;
+            }
+            SiteChange::Release(run) => self.release_run(entry, *run)?,
+            SiteChange::Cancel(run, why) => self.cancel_run(entry, *run, why.as_ref())?,
+            SiteChange::End(run) => self.end_run(entry, *run),
+            SiteChange::Findings(run, findings) => {
+                if let Some(run) = self.site.runs.edit(run) {
+                    run.findings = Some(findings.clone());
+                }
+            }
+            SiteChange::Arrived { vm, epoch, point, keep, drop } => {
+                self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn protect(&mut self, rule: Option<&Protection>) -> Result<(), Refusal> {
+        if let Some(rule) = rule {
+            check_points(rule.recovery_points)?;
+            self.peers.get(&rule.to).ok_or_else(|| Refusal::not_found("peer", rule.to.as_str()))?;
+        }
+        self.site.protection = rule.cloned();
+        Ok(())
+    }
+
+    fn change_plan(&mut self, vm: VmId, change: impl FnOnce(&mut VmPlan)) -> Result<(), Refusal> {
+        self.replicated(vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))?;
+        let mut plan = self.site.plans.get(&vm).cloned().unwrap_or_default();
+        change(&mut plan);
+        self.site.plans.put(vm, plan);
+        Ok(())
+    }
+
+    fn take_plans(&mut self, from: &Fqdn, plans: &[(VmId, VmPlan)]) {
+        for (vm, VmPlan { boot, profile }) in plans {
+            if self.replicas.get(vm).is_some_and(|replica| replica.primary == *from) && boot.check().is_ok() {
+                self.site.plans.put(*vm, VmPlan { boot: *boot, profile: profile.clone().bounded() });
+            }
+        }
+    }
+
+    /// Remembers how `primary` is sent, for the day when it is sent from here again.
+    pub(super) fn retain_sent_as(&mut self, primary: &Primary) {
+        let options = SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone() };
+        if self.level >= Level(4) && options != SentAs::default() {
+            self.site.sent_as.put(primary.vm.id, options);
+        }
+    }
+}

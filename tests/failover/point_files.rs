@@ -1,0 +1,42 @@
+//! Single files out of a recovery point.
+
+use std::fs;
+use std::process::Command;
+
+use landfall_kit::process::{VmFolder, eventually};
+
+use crate::site::sites;
+use crate::stage::{LONG, R_CAP};
+
+#[test]
+fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
+    let test = "a file comes back from a point";
+    let (r, p) = sites(&["r1"], "");
+    let (r1, p1, scratch) = (r.first(), p.first(), tempfile::tempdir().unwrap());
+    let (files, back) = (scratch.path().join("files"), scratch.path().join("back"));
+    fs::create_dir_all(files.join("mail")).unwrap();
+    fs::write(files.join("mail/a \"b\" | c"), "hello\n").unwrap();
+    let image = VmFolder::new("mail").disk("vda", 8 << 20, 1).create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    let made = Command::new("/sbin/mke2fs").args(["-q", "-F", "-t", "ext4", "-d"]).args([&files, &image]).status();
+    if !made.is_ok_and(|status| status.success()) {
+        return landfall_kit::say_skipped(test, "it needs mke2fs");
+    }
+    eventually(LONG, "a first point", || p1.try_cli(["vm", "enable", "mail", "--to", R_CAP, "--wait"]));
+    let ask = |words: &[&str]| r1.call_within(5 * LONG, [&["point", "files", "mail"], words].concat());
+
+    let without_root = ask(&["/mail"]).stderr;
+    if Command::new("guestfish").arg("--version").output().is_err() {
+        assert!(without_root.contains("apt install guestfish"), "{without_root}");
+        return landfall_kit::say_skipped(test, "it needs guestfish");
+    }
+    assert!(without_root.contains("--file-system: /dev/sda: ext4"), "{without_root}");
+    let listed = ask(&["/mail", "--file-system", "/dev/sda"]);
+    assert!(listed.stdout.contains("a \"b\" | c"), "{listed}");
+    let copy = ["/mail/a \"b\" | c", back.to_str().unwrap(), "--file-system", "/dev/sda"];
+    let copied = ask(&copy);
+    assert_eq!(fs::read_to_string(back.join("a \"b\" | c")).ok().as_deref(), Some("hello\n"), "{copied}");
+    assert!(ask(&copy).stderr.contains("file_exists"));
+    let folder = ask(&["/mail", copy[1], "--file-system", "/dev/sda"]);
+    assert!(back.join("mail.tar").is_file(), "{folder}");
+    assert_eq!(r1.call(["point", "verify", "mail"]).code, Some(0));
+}

@@ -1,0 +1,257 @@
+//! A whole site: protected, drilled, lost, brought up in order and brought home, also while its agents are killed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
+use serde_json::{Value, json};
+
+use crate::fate::Fate;
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
+
+/// The VMs in boot order, each with the pause of its guest, by which its process is known.
+const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
+
+/// Both sites, each with a way to the other; `testing` shortens their times.
+pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
+    let spec = |node: &str| {
+        let mut spec = NodeSpec::new(node);
+        spec.config.insert(
+            "testing".to_owned(),
+            format!("interval_ms = 300\n{testing}").parse::<toml::Table>().unwrap().into(),
+        );
+        // As all guests of the tests, that of `guestfish` runs without KVM.
+        spec.environment.push(("LIBGUESTFS_BACKEND_SETTINGS".to_owned(), "force_tcg".to_owned()));
+        spec
+    };
+    let r = r_nodes.iter().fold(Cluster::of(LANDFALL, "Away", R_CAP), |cluster, node| cluster.spec(spec(node))).start();
+    let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1")).start();
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    authorize(p.first(), R_CAP);
+    (r, p)
+}
+
+fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
+    let guest = [LANDFALL, "guest", "write", "--offset", "1048576", "--length", "131072", "--pause-us", pause];
+    let vm = VmFolder::new(name).disk("vda", 2 << 20, 1).disk("vdb", 2 << 20, 2);
+    vm.command([wrapper, &guest, &["--disk", "vda.raw", "--disk", "vdb.raw"]].concat())
+        .create_in(&node.vm_path())
+        .unwrap()
+}
+
+fn running(cluster: &Cluster, pause: &str) -> usize {
+    cluster.nodes().iter().map(|node| node.family().with_argument(pause).len()).sum()
+}
+
+#[track_caller]
+pub fn until(node: &Node, words: &[&str], what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+    eventually(LONG, what, || {
+        let answer = node.try_cli(words.iter().copied()).map_err(|failure| failure.to_string())?;
+        if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+    })
+}
+
+fn all(list: &Value, count: usize, is_so: impl Fn(&Value) -> bool) -> bool {
+    list.as_array().unwrap().iter().filter(|one| is_so(one)).count() == count
+}
+
+/// The three VMs, running at home and protected in their order. `wrapper` starts the guest of the first one.
+fn protected(r: &Cluster, p: &Cluster, wrapper: &[&str]) -> [PathBuf; 3] {
+    let folders = VMS.map(|vm| make(p.first(), vm, if vm == VMS[0] { wrapper } else { &[] }));
+    eventually(LONG, "the guests", || VMS.iter().all(|(_, pause)| running(p, pause) == 1));
+    until(p.first(), &["site", "status"], "three VMs", |site| all(&site["unprotected"], 3, |vm| vm["fault"].is_null()));
+    let done = p.first().cli(["site", "protect", "--frequency", "30"]);
+    assert!(all(&done["enabled"], 3, |_| true), "{done}");
+    p.first().cli(["vm", "set", "dns", "--order", "1"]);
+    r.first().cli(["vm", "set", "db", "--order", "2"]);
+    are_sent(r.first(), 3);
+    folders
+}
+
+fn are_sent(node: &Node, count: usize) {
+    until(node, &["vm", "list"], "their points", |vms| {
+        all(vms, count, |vm| vm["state"] == "replicating" && vm["last_point_at"].is_string())
+    });
+}
+
+fn column(run: &Value, field: &str) -> Value {
+    run["vms"].as_array().unwrap().iter().map(|vm| vm[field].clone()).collect()
+}
+
+#[track_caller]
+fn started_in_order(run: &Value) {
+    let started: Vec<String> =
+        column(run, "started_at").as_array().unwrap().iter().filter_map(|at| Some(at.as_str()?.to_owned())).collect();
+    assert!(started.len() >= 3 && started[..3].is_sorted(), "{run}");
+}
+
+fn description(folder: &Path) -> String {
+    fs::read_to_string(folder.join("vm.toml")).unwrap()
+}
+
+fn findings(node: &Node) -> String {
+    node.call(["doctor", "-o", "json"]).stdout
+}
+
+#[test]
+fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
+    let (r, p) = sites(&["r1", "r2"], "minute_ms = 1000\nday_ms = 8000");
+    let (r1, p1) = (r.first(), p.first());
+    let folders = protected(&r, &p, &[]);
+    let originals = folders.each_ref().map(|folder| description(folder));
+    p1.cli(["vm", "set", "db", "--limit", "900"]);
+
+    // The rule takes a new VM by itself, and leaves an exempt one.
+    let [old, _] = [("old", "20004"), ("scratch", "20005")].map(|vm| make(p1, vm, &[]));
+    eventually(LONG, "a finding", || findings(p1).matches("\"vm_unprotected\"").count() >= 4);
+    p1.cli(["vm", "disable", "scratch"]);
+    p1.cli(["vm", "stop", "old"]);
+    are_sent(r1, 4);
+    assert!(!findings(p1).contains("vm_unprotected"));
+    let plan = until(r1, &["site", "drill", "--dry-run"], "`old` to be off for a day", |plan| {
+        plan["vms"][2]["result"] == "off"
+    });
+    assert_eq!(
+        (column(&plan, "name"), &plan["unprotected"]),
+        (json!(["dns", "db", "old", "web"]), &json!(["scratch"]))
+    );
+
+    // Nothing can ask these guests, and a drill says so.
+    let drill = r1.cli(["site", "drill"]);
+    assert_eq!(column(&drill, "result"), json!(["unproven", "unproven", "off", "unproven"]));
+    assert!(drill["vms"][0]["verify_seconds"].is_u64(), "{drill}");
+    let report = r1.call(["site", "report"]).stdout;
+    assert!(
+        report.contains("these are unproven: dns, db, web") && report.contains("scratch: has no replica"),
+        "{report}"
+    );
+    eventually(LONG, "the copies to end", || VMS.iter().all(|(_, pause)| running(&r, pause) == 0));
+
+    assert_eq!(r1.try_cli(["site", "failover", "home", "--yes"]).unwrap_err().code, "primary_runs");
+    p1.lose();
+    eventually(LONG, "the first thing that an alert says", || {
+        let report: Value = findings(r1).parse().unwrap();
+        report["causes"][0]["remedy"].to_string().contains(&format!("`landfall site failover {P_CAP}`"))
+    });
+    assert_eq!(r1.try_cli(["site", "failover", "home", "--name", "away"]).unwrap_err().code, "not_confirmed");
+    let night = r1.cli(["site", "failover", "home", "--name", P_CAP]);
+    started_in_order(&night);
+    assert_eq!(["20001", "20002", "20003", "20004"].map(|pause| running(&r, pause)), [1, 1, 1, 0]);
+    assert_eq!(r1.try_cli(["site", "failback", "--yes"]).unwrap_err().code, "peer_unreachable");
+
+    // One old copy runs again, and writes what the other site never gets.
+    p1.start();
+    p1.wait_ready();
+    drop(p1.try_cli(["vm", "start", "db"]));
+    until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
+    let home = p1.cli(["site", "failback", "--name", "Home"]);
+    started_in_order(&home);
+    assert_eq!(column(&home, "notes"), json!([[], [], []]), "{home}");
+    assert_eq!(VMS.map(|(_, pause)| (running(&p, pause), running(&r, pause))), [(1, 0); 3]);
+    assert_eq!(running(&p, "20004"), 0, "{}", old.display());
+    eventually(LONG, "their own descriptions", || folders.each_ref().map(|folder| description(folder)) == originals);
+    let shown = p1.cli(["vm", "show", "db"]);
+    assert_eq!(
+        (&shown["bandwidth_limit"], &shown["disks"][0]["path"]),
+        (&json!("900"), &json!(folders[1].join("vda.raw")))
+    );
+    are_sent(r1, 4);
+
+    // What the old copy wrote is there until it is discarded.
+    let branch = home["vms"][1]["branch"].as_str().unwrap();
+    assert!(
+        p1.storage_path()
+            .join(shown["uuid"].as_str().unwrap())
+            .join(format!("branch-{branch}/images/vda.qcow2"))
+            .exists()
+    );
+    p1.cli(["failover", "discard", "db", "--branch", branch, "--yes"]);
+}
+
+#[test]
+fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
+    let (r, p) = sites(&["r1"], "minute_ms = 1500");
+    let (r1, p1) = (r.first(), p.first());
+    // The VM that stops last takes ten seconds for it, in which none is handed over.
+    let folders = protected(&r, &p, &["/usr/bin/env", "--ignore-signal=TERM"]);
+    let are_at = |here: &Cluster, there: &Cluster| {
+        VMS.iter().all(|(_, pause)| (running(here, pause), running(there, pause)) == (1, 0))
+    };
+
+    // The other site falls silent while the VMs shut down: all of them start again.
+    p1.cli(["site", "failover", "Home", "--yes", "--no-wait"]);
+    until(p1, &["site", "status", "last"], "the first VM to stop", |run| run["vms"][2]["step"] == "stopped");
+    r1.stop_agent();
+    let given_up = until(p1, &["site", "status", "last"], "the move to be given up", |run| run["state"] != "running");
+    r1.continue_agent();
+    assert_eq!(given_up["state"], "failed", "{given_up}");
+    eventually(LONG, "the VMs to run again", || are_at(&p, &r));
+    until(r1, &["site", "status", "last"], "the other half to end", |run| run["state"] == "failed");
+    assert!(findings(p1).contains("run_given_up"));
+
+    // A forced failover, in which one VM is too large.
+    fs::write(folders[1].join("vm.toml"), format!("memory_mib = 900000000\n{}", description(&folders[1]))).unwrap();
+    eventually(LONG, "a finding on a quiet day", || findings(r1).contains("site_too_small"));
+    p1.lose();
+    let night = r1.call(["site", "failover", "Home", "--yes", "-o", "json"]);
+    assert!(night.code == Some(1) && night.stderr.contains("no_memory"), "{night}");
+    assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [1, 0, 1]);
+    r1.cli(["site", "failover", "Home", "--yes", "--force"]);
+    p1.start();
+    p1.wait_ready();
+    let asked = || p1.try_cli(["site", "failback", "--yes", "--force"]).unwrap_err().code;
+    eventually(LONG, "home to be refused", || asked() == "only_from_away");
+    assert_eq!(r1.try_cli(["site", "cancel"]).unwrap_err().code, "not_confirmed");
+    assert_eq!(r1.cli(["site", "cancel", "--yes"])["state"], "cancelled");
+    assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [0; 3]);
+    are_sent(r1, 3);
+}
+
+#[test]
+fn a_run_survives_any_agent_and_no_vm_runs_twice_or_loses_a_record() {
+    let mut fate = Fate::seeded();
+    let (r, p) = sites(&["r1", "r2", "r3"], "minute_ms = 20000");
+    let (r1, p1) = (r.first(), p.first());
+    let folders = protected(&r, &p, &[]);
+    // One order: the wait for a guest that cannot be asked would only take time.
+    ["dns", "db"].into_iter().for_each(|vm| drop(p1.cli(["vm", "set", vm, "--order", "5"])));
+    p1.cli(["vm", "stop", "dns"]);
+    let (written, is_over) = (records(p1, &folders[0]), AtomicBool::new(false));
+    let nodes: Vec<&Node> = r.nodes().iter().chain(p.nodes()).collect();
+    let mut carry_out = |at: &Node, words: &[&str]| {
+        eventually(LONG, "the run to begin", || at.try_cli(words.iter().copied().chain(["--yes", "--no-wait"])));
+        let mut strikes = 0..6;
+        eventually(2 * LONG, "the run to end", || {
+            strikes.next().into_iter().for_each(|_| fate.strike(&nodes));
+            let runs = [r1, p1].map(|node| node.try_cli(["site", "status", "last"]).unwrap_or_default());
+            assert!(runs.iter().all(|run| run["state"] != "failed"), "{runs:#?}");
+            if runs.iter().all(|run| run["state"] == "succeeded") { Ok(()) } else { Err(json!(runs).to_string()) }
+        });
+    };
+    std::thread::scope(|scope| {
+        let auditor = scope.spawn(|| {
+            let deadline = std::time::Instant::now() + 3 * LONG * landfall_kit::rounds(1, 20) as u32;
+            while !is_over.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
+                // A VM that has moved between two looks is at the first place no more.
+                let is_twice = |pause| running(&p, pause) > 0 && running(&r, pause) > 0 && running(&p, pause) > 0;
+                assert!(!VMS.iter().any(|(_, pause)| is_twice(pause)) && running(&r, VMS[0].1) == 0);
+                std::thread::sleep(std::time::Duration::from_millis(200));
+            }
+        });
+        for _ in 0..landfall_kit::rounds(1, 20) {
+            carry_out(p1, &["site", "failover", "Home"]);
+            carry_out(r1, &["site", "failback"]);
+            assert_eq!(column(&p1.cli(["site", "status", "last"]), "notes"), json!([[], [], []]));
+            assert_eq!(
+                VMS.map(|(_, pause)| running(&p, pause)),
+                [0, 1, 1],
+                "a guest starts only on disks that are one instant"
+            );
+        }
+        is_over.store(true, Ordering::Relaxed);
+        auditor.join().unwrap();
+    });
+    assert_eq!(records(p1, &folders[0]), written);
+}
