@@ -33,6 +33,7 @@ mod stage;
 mod states;
 mod trap;
 mod volumes;
+mod whole_site;
 mod writing;
 
 use std::process::{Command, Stdio};

@@ -1,0 +1,256 @@
+//! A site of libvirt VMs: drilled on two nodes, lost, brought up, and home again as it was.
+//!
+//! `LANDFALL_DEBIAN` names a folder with Debian's cloud image as `debian.qcow2`, with a guest agent and the address
+//! 192.168.10.5 installed. That guest then takes the place of the first one.
+
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::volume::Volume;
+use serde_json::{Value, json};
+
+use crate::guest::System;
+use crate::machine::{Disk, Machine, image, path, xml};
+use crate::site::{Host, Site, Users};
+use crate::site_with;
+use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, allow_return, node};
+
+const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
+const SCREEN: &str = "<video><model type='vga'/></video>";
+
+fn adapter(mac: &str) -> String {
+    format!(
+        "<interface type='bridge'><mac address='{mac}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>"
+    )
+}
+
+fn sites(site: &Site, minute_ms: i64) -> (Cluster, Cluster) {
+    let [r, p] = [("Away", R_CAP, "r"), ("Home", P_CAP, "p")].map(|(name, cap, prefix)| {
+        let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
+        let testing = format!("minute_ms = {minute_ms}").parse::<toml::Table>().unwrap();
+        let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host)));
+        cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start()
+    });
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    allow_return(&p);
+    (r, p)
+}
+
+/// Runs a command as a person's pipe gets it, and prints both.
+fn typed(node: &Node, line: &str) {
+    let answer = node.call_within(5 * LONG, line.split(' '));
+    println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
+    assert_eq!(answer.code, Some(0));
+}
+
+#[track_caller]
+fn until(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+    eventually(2 * LONG, line, || {
+        let answer = node.try_cli(line.split(' ')).map_err(|failure| failure.to_string())?;
+        if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+    })
+}
+
+fn column(rows: &Value, field: &str) -> Value {
+    rows.as_array().unwrap().iter().map(|row| row[field].clone()).collect()
+}
+
+fn are_sent(node: &Node, count: usize) {
+    until(node, "vm list", |vms| column(vms, "state") == json!(vec!["replicating"; count]));
+}
+
+/// The first VM: it has an agent, and the address 192.168.10.5.
+fn dns<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
+    let (machine, devices) = (Machine::at(site, host, "dns"), format!("{}{AGENT}{SCREEN}", adapter(MAC)));
+    let Some(debian) = std::env::var_os("LANDFALL_DEBIAN") else {
+        machine.boot(
+            system,
+            &[Disk::of("vda", &machine.image("vda", "8M"))],
+            &devices,
+            "landfall.address=192.168.10.5/24",
+        );
+        return machine;
+    };
+    let disk = machine.folder.join("vda.qcow2");
+    fs::copy(Path::new(&debian).join("debian.qcow2"), &disk).unwrap();
+    let described =
+        xml("dns", &[Disk::of("vda", &disk)], &format!("{devices}<serial type='pty'/>")).replace(">64<", ">512<");
+    host.virsh(&["define", path(&machine.file("domain.xml", &described))]);
+    host.virsh(&["start", "dns"]);
+    machine
+}
+
+/// The second one has two disks, and opens port 80 once it reaches the first.
+fn web<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
+    let machine = Machine::at(site, host, "web");
+    let images = ["vda", "vdb"].map(|disk| machine.image(disk, "8M"));
+    let disks = [Disk::of("vda", &images[0]), Disk::of("vdb", &images[1])];
+    machine.boot(
+        system,
+        &disks,
+        &adapter("52:54:00:aa:bb:02"),
+        "landfall.address=192.168.10.6/24 landfall.needs=192.168.10.5",
+    );
+    machine
+}
+
+fn protect(r: &Cluster, p: &Cluster, count: usize) {
+    until(p.first(), "site status", |site| column(&site["unprotected"], "fault") == json!(vec![Value::Null; count]));
+    typed(p.first(), "site protect");
+    typed(p.first(), "vm set dns --order 1");
+    are_sent(r.first(), count);
+}
+
+/// How many tap devices a host has, and how many guests its bridge and its neighbour table know.
+fn traces(host: &Host) -> String {
+    host.run(
+        "/bin/sh",
+        &["-c", "ip -o link | grep -c vnet; bridge fdb | grep -c 52:54:00:aa:bb; ip neigh | grep -c 192.168.10; true"],
+    )
+}
+
+#[test]
+fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot() {
+    let test = "a scheduled drill on two nodes";
+    let Some(system) = System::made(test).filter(System::has_agent) else { return };
+    let Some(site) = site_with(test, &["p1", "r1", "r2"], Users::Nobody) else { return };
+    let [home, first, second] = site.hosts() else { panic!("three hosts") };
+    let is_debian = std::env::var_os("LANDFALL_DEBIAN").is_some();
+    let (r, p) = sites(&site, if is_debian { 12_000 } else { 6_000 });
+    let (r1, p1) = (r.first(), p.first());
+    let (_dns, web, broken) =
+        (dns(&site, home, &system), web(&site, home, &system), Machine::at(&site, home, "broken"));
+    broken.define(&[Disk::of("vda", &broken.image("vda", "8M"))], &format!("{}{SCREEN}", adapter("52:54:00:aa:bb:03")));
+    broken.start();
+    web.writes_past(0);
+    eventually(3 * LONG, "the agent", || home.try_virsh(&["guestinfo", "dns", "--os"]));
+    protect(&r, &p, 3);
+    typed(p1, "vm set web --port 80");
+    typed(p1, "vm set broken --port 443 --order 1");
+    // These only take processor time from here on; and nothing of them may be taken for a frame of the drill.
+    ["dns", "web", "broken"].into_iter().for_each(|vm| home.kill_qemu(vm));
+    for (vm, node) in [("dns", "r1"), ("web", "r2")] {
+        until(r1, &format!("vm show {vm}"), |shown| shown["in_sync"] == json!(["r1", "r2"]));
+        r1.cli(["vm", "move", vm, "--to", node, "--wait"]);
+    }
+    for host in [first, second] {
+        // Its bridge forgets the dead guests, and then remembers whatever it sees.
+        let forgets_after =
+            |time| host.run("/bin/sh", &["-c", &format!("ip link set br0 type bridge ageing_time {time}")]);
+        forgets_after(100);
+        eventually(LONG, "the bridge to forget", || traces(host) == "0\n0\n0");
+        forgets_after(100_000);
+    }
+
+    let minute = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add(4).div_ceil(60);
+    typed(
+        r1,
+        &format!("settings set time_zone=UTC recovery_target=10m drill={:02}:{:02}", minute / 60 % 24, minute % 60),
+    );
+    let drill = until(r1, "site status last", |run| {
+        assert!([first, second].map(traces) == ["0\n0\n0"; 2], "a frame has left the test network");
+        run["state"] != "running"
+    });
+    println!("r1$ landfall site status\n{}", r1.call(["site", "status"]).stdout);
+    assert_eq!(
+        (column(&drill["vms"], "result"), &drill["by"]),
+        (json!(["failed", "booted", "booted"]), &json!("the schedule")),
+        "{drill}"
+    );
+    assert_eq!(column(&drill["vms"], "node").as_array().unwrap()[1..], ["r1", "r2"]);
+    assert!(
+        drill["vms"][1]["proof"].as_str().unwrap().starts_with("guest agent") && drill["vms"][2]["proof"] == "port 80"
+    );
+
+    assert!(r1.call(["doctor"]).stdout.contains("its last drill has failed for broken"));
+    assert!(r1.call(["metrics"]).stdout.contains(&format!("landfall_drill_failed{{peer=\"{P_CAP}\"}} 1")));
+    until(p1, "vm show web", |shown| shown["proven_at"].is_string());
+    let report = r.node("r2").call(["site", "report"]).stdout;
+    assert!(
+        report.contains("Failed: broken.") && report.matches("data:image/png;base64,iVBOR").count() == 2,
+        "{report}"
+    );
+    assert!(report.contains("the target of 10 min 0 s for all is missed"), "{report}");
+    fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/drill.html"), report).unwrap();
+    eventually(LONG, "the copies to go", || {
+        [first, second].iter().all(|host| host.virsh(&["list", "--name"]).is_empty())
+    });
+
+    let tested = r1.call_within(LONG, ["failover", "test", "dns", "--wait"]).stdout;
+    assert!(tested.contains("It has booted (guest agent") && tested.contains("virsh console"), "{tested}");
+}
+
+#[test]
+fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
+    let test = "a lost site of libvirt VMs comes home";
+    let Some(system) = System::made(test).filter(System::has_agent) else { return };
+    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(volume) = Volume::new(test, 8 << 20) else { return };
+    let (home, (r, p)) = (&site.hosts()[0], sites(&site, 30_000));
+    let (r1, p1) = (r.first(), p.first());
+    let [off, db, files] = ["off", "db", "files"].map(|name| Machine::at(&site, home, name));
+    let old = off.image("vda", "8M");
+    fs::File::open(&old).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    off.define(&[Disk::of("vda", &old)], "");
+    let block = format!("<disk type='block'><source dev='{}'/><target dev='vda' bus='virtio'/></disk>", volume.device);
+    db.boot(&system, &[], &block, "");
+    let scratch = files.image("vdb", "8M");
+    files.boot(
+        &system,
+        &[
+            Disk::of("vda", &files.image("vda", "8M")),
+            Disk { further: "<serial>files</serial>", ..Disk::of("vdb", &scratch) },
+        ],
+        "",
+        "",
+    );
+    let (_dns, web) = (dns(&site, home, &system), web(&site, home, &system));
+    let names = ["dns", "db", "files", "off", "web"];
+    let definitions = || names.map(|vm| home.virsh(&["dumpxml", "--inactive", vm]));
+    let originals = definitions();
+    [&db, &web].into_iter().for_each(|machine| _ = machine.writes_past(0));
+    eventually(3 * LONG, "the agent", || home.try_virsh(&["guestinfo", "dns", "--os"]));
+    eventually(LONG, "one VM without a disk", || {
+        p1.try_cli(["vm", "enable", "files", "--to", R_CAP, "--exclude", "vdb"])
+    });
+    until(p1, "site status", |site| column(&site["unprotected"], "fault") == json!(vec![Value::Null; 4]));
+    typed(p1, "site protect");
+    typed(p1, "vm set dns --order 1");
+    are_sent(r1, 5);
+    until(r1, "site drill --dry-run", |plan| plan["vms"][3]["result"] == "off");
+
+    p1.lose();
+    ["dns", "db", "files", "web"].into_iter().for_each(|vm| home.kill_qemu(vm));
+    typed(r1, "site failover Home --dry-run");
+    typed(r1, "site failover Home --yes");
+    let night = r1.cli(["site", "status", "last"]);
+    assert_eq!(column(&night["vms"], "result"), json!(["booted", "unproven", "unproven", "off", "unproven"]));
+    let counted = crate::stage::console_says(&site.hosts()[1], "db", "RECORDS begun");
+
+    p1.start();
+    p1.wait_ready();
+    let plan = until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    assert_eq!(
+        plan["vms"][2]["notes"],
+        json!([format!("its disks return to {}/vda.qcow2 on p1", path(&files.folder))])
+    );
+    typed(p1, "site failback --dry-run");
+    typed(p1, "site failback --yes");
+    assert_eq!(column(&p1.cli(["site", "status", "last"])["vms"], "notes"), json!([[], [], [], []]));
+    assert_eq!(names.map(|vm| home.virsh(&["domstate", vm])), ["running", "running", "running", "shut off", "running"]);
+    db.writes_past(crate::stage::number_after(&counted, "begun at"));
+    assert_eq!(p1.cli(["vm", "show", "files"])["excluded_disks"], json!(["vdb"]));
+    // Landfall's record of what it has sent is no part of the VM.
+    let own = |definition: &String| {
+        definition
+            .split_once("  <metadata>")
+            .map_or(definition.clone(), |(head, rest)| head.to_owned() + rest.split_once("</metadata>\n").unwrap().1)
+    };
+    assert_eq!(definitions().each_ref().map(own), originals);
+    assert!(!image(&["info", "-U", path(&web.folder.join("vda.qcow2"))]).contains("backing file"));
+    are_sent(r1, 5);
+    typed(p1, "site status");
+}
