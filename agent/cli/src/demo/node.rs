@@ -96,7 +96,7 @@ impl Node {
         text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", place("vms"));
         text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", place("replicas"));
         // The demo is shorter than an hour: every change set becomes a point.
-        text += "[testing]\npoint_interval_ms = 0\n";
+        text += "[testing]\npoint_interval_ms = 0\nminute_ms = 2000\nday_ms = 288000\n";
         if let Some(interval) = part.interval_ms {
             text += &format!("interval_ms = {interval}\n");
         }
@@ -191,6 +191,13 @@ impl Node {
             child.wait().map_err(failed)?;
         }
         vm_service.map_or(Ok(()), processes::kill)
+    }
+
+    /// Kills its guests, too.
+    pub fn cut_power(&self) -> Result<(), Refusal> {
+        self.kill()?;
+        let folders = fs::read_dir(self.vms()).into_iter().flatten().flatten();
+        folders.flat_map(|folder| processes::working_in(&folder.path())).try_for_each(processes::kill)
     }
 
     fn agent(&self) -> MutexGuard<'_, Option<Child>> {

@@ -63,7 +63,7 @@ pub fn workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
     }
     command.extend(["--length".to_owned(), scale.guest_bytes.to_string()]);
     command.extend(["--pause-us".to_owned(), scale.pause_us.to_string()]);
-    let id = describe(&folder, WORKLOAD, &command, &disks)?;
+    let id = describe(&folder, WORKLOAD, &command, &disks, 256)?;
     Ok(Workload { id, image })
 }
 
@@ -73,9 +73,34 @@ pub fn others(vms: &Path) -> Result<(), Refusal> {
     for (name, bytes) in small.chain([(SECOND.to_owned(), SECOND_BYTES)]) {
         let folder = new_folder(vms, &name)?;
         pattern(&folder.join("vda.raw"), bytes, &name)?;
-        describe(&folder, &name, &[], &[("vda", "vda.raw".to_owned())])?;
+        describe(&folder, &name, &[], &[("vda", "vda.raw".to_owned())], 1)?;
     }
     Ok(())
+}
+
+/// Makes a VM whose guest writes a little, and that says how much memory it needs.
+pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
+    let folder = new_folder(vms, name)?;
+    blank(&folder.join("vda.raw"), SECOND_BYTES)?;
+    let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
+    let command = [
+        &program.to_string_lossy(),
+        "guest",
+        "write",
+        "--disk",
+        "vda.raw",
+        "--length",
+        "1048576",
+        "--pause-us",
+        "200000",
+    ];
+    describe(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
+}
+
+/// Deletes a VM that does not run.
+pub fn remove(vms: &Path, name: &str) -> Result<(), Refusal> {
+    let folder = vms.join(name);
+    fs::remove_dir_all(&folder).map_err(|error| io(&folder, &error))
 }
 
 fn new_folder(vms: &Path, name: &str) -> Result<PathBuf, Refusal> {
@@ -85,10 +110,16 @@ fn new_folder(vms: &Path, name: &str) -> Result<PathBuf, Refusal> {
 }
 
 /// Writes `vm.toml`, as an administrator would.
-fn describe(folder: &Path, name: &str, command: &[String], disks: &[(&str, String)]) -> Result<VmId, Refusal> {
+fn describe(
+    folder: &Path,
+    name: &str,
+    command: &[String],
+    disks: &[(&str, String)],
+    memory_mib: u64,
+) -> Result<VmId, Refusal> {
     let id = uuid::Uuid::new_v4();
     let literal = |text: &str| toml::Value::from(text).to_string();
-    let mut text = format!("uuid = \"{id}\"\nname = {}\n", literal(name));
+    let mut text = format!("uuid = \"{id}\"\nname = {}\nmemory_mib = {memory_mib}\n", literal(name));
     if !command.is_empty() {
         let words: Vec<String> = command.iter().map(|word| literal(word)).collect();
         text += &format!("command = [{}]\n", words.join(", "));

@@ -1,4 +1,4 @@
-//! The demo's Linux guest, made of this machine's kernel and busybox.
+//! The demo's Linux guests, made of this machine's kernel and busybox.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -18,6 +18,9 @@ pub const DISK_BYTES: u64 = 64 << 20;
 pub const MAC: &str = "52:54:00:aa:bb:01";
 pub const HOME: &str = "10.77.0.50";
 pub const AWAY: &str = "10.77.0.60";
+/// A second VM, which the first one needs, and its address at both sites.
+pub const DNS: &str = "dns";
+const DNS_ADDRESS: &str = "10.77.0.53";
 
 /// The folder of its files.
 #[derive(Debug)]
@@ -29,10 +32,13 @@ impl Guest {
         let (guest, id) = (Self(folder), uuid::Uuid::new_v4());
         let mut disk = vec![0; DISK_BYTES as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
+        let needs = format!("{HOME}/24 landfall.needs={DNS_ADDRESS}");
+        let dns = guest.xml(DNS, uuid::Uuid::new_v4(), DNS, "52:54:00:aa:bb:02", &format!("{DNS_ADDRESS}/24"));
         let written = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
-            .and_then(|()| fs::write(guest.file("domain.xml"), guest.xml(id)))
+            .and_then(|()| fs::write(guest.file("domain.xml"), guest.xml(WORKLOAD, id, "vda", MAC, &needs)))
+            .and_then(|()| fs::write(guest.file("dns.xml"), dns))
             .and_then(|()| fs::write(guest.file("vda.raw"), disk));
         written.map_err(|error| io(&guest.0, &error))?;
         let system = std::env::var(SYSTEM).unwrap_or_else(|_| "/".to_owned());
@@ -51,6 +57,7 @@ impl Guest {
         )?;
         run(&["qemu-img", "convert", "-f", "raw", "-O", "qcow2", &guest.file("vda.raw"), &guest.file("vda.qcow2")])
             .await?;
+        run(&["qemu-img", "create", "-f", "qcow2", &guest.file("dns.qcow2"), "8M"]).await?;
         Ok((
             guest,
             Workload {
@@ -65,16 +72,16 @@ impl Guest {
         self.0.join(name).to_string_lossy().into_owned()
     }
 
-    fn xml(&self, id: uuid::Uuid) -> String {
+    fn xml(&self, name: &str, id: uuid::Uuid, disk: &str, mac: &str, address: &str) -> String {
         let folder = self.file("").replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
         format!(
-            "<domain type='qemu'><name>{WORKLOAD}</name><uuid>{id}</uuid><memory unit='MiB'>256</memory>
+            "<domain type='qemu'><name>{name}</name><uuid>{id}</uuid><memory unit='MiB'>256</memory>
   <os><type arch='x86_64' machine='pc'>hvm</type><kernel>{folder}kernel</kernel><initrd>{folder}initrd</initrd>
-    <cmdline>quiet mitigations=off landfall.address={HOME}/24</cmdline></os>
+    <cmdline>quiet mitigations=off landfall.address={address}</cmdline></os>
   <features><acpi/></features><cpu mode='maximum'/>
   <devices>
-    <disk type='file'><driver type='qcow2'/><source file='{folder}vda.qcow2'/><target dev='vda' bus='virtio'/></disk>
-    <interface type='bridge'><mac address='{MAC}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>
+    <disk type='file'><driver type='qcow2'/><source file='{folder}{disk}.qcow2'/><target dev='vda' bus='virtio'/></disk>
+    <interface type='bridge'><mac address='{mac}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>
     <controller type='usb' model='none'/><memballoon model='none'/>
   </devices></domain>"
         )

@@ -1,4 +1,4 @@
-//! `landfall demo --libvirt`: a real guest is replicated, migrated, lost with its host, failed over and brought home.
+//! `landfall demo --libvirt`: real guests are replicated, lost with their site, failed over and brought home.
 //!
 //! `tests/libvirt` makes its hosts and its guest with the scripts of this folder, too.
 
@@ -8,7 +8,6 @@ mod hosts;
 use std::cell::Cell;
 use std::time::Duration;
 
-use landfall_api::shapes::vm::VmDetail;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
@@ -17,10 +16,10 @@ use super::nodes::Nodes;
 use super::output::{Output, bytes};
 use super::scale::Scale;
 use super::scenario::{P_CAP, R_CAP, Scenario, doing};
-use super::steps::clusters;
+use super::steps::{clusters, site};
 use super::until::{check, until};
 use super::vms::WORKLOAD;
-use guest::{AWAY, DISK_BYTES, Guest, HOME, MAC};
+use guest::{AWAY, DISK_BYTES, DNS, Guest, HOME, MAC};
 use hosts::Hosts;
 
 const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
@@ -56,26 +55,28 @@ impl Lab {
     pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         output.explain(&format!(
-            "Landfall demo: three hosts with a libvirt of their own, in namespaces of this machine, and an emulated Linux \
-             guest that counts on its disk. All files are in {} and are removed at the end.",
+            "Landfall demo: three hosts with a libvirt of their own, in namespaces of this machine, and two emulated Linux \
+             guests that count on their disks. {WORKLOAD} opens port 80 once it reaches {DNS}. All files are in {} and are removed at the end.",
             scenario.nodes.folder().display()
         ));
-        output.step("Two sites are paired, and the guest starts", self.sites(scenario)).await?;
-        output.step("The guest is replicated while it writes", self.replicate(scenario)).await?;
-        output.step("It migrates live, and only its changes are read", self.migrate(scenario)).await?;
+        output.step("Two sites are paired, and the guests start", self.sites(scenario)).await?;
+        output.step("They are replicated while they write", self.replicate(scenario)).await?;
+        output.step("One migrates live, and only its changes are read", self.migrate(scenario)).await?;
         output
-            .step("Its host dies, and it starts at the other site under a new address", self.fail_over(scenario))
+            .step("Their site dies, and they start at the other one, in boot order", self.fail_over(scenario))
             .await?;
-        output.step("It comes home, and only the differences are sent", self.home(scenario)).await
+        output.step("They come home, to their own images", self.home(scenario)).await
     }
 
     async fn sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
         for host in HOSTS {
             self.power_on(scenario, host).await?;
         }
-        self.hosts.virsh("p1", &["define", &self.guest.file("domain.xml")]).await?;
-        scenario.output.explain(&format!("p1$ virsh start {WORKLOAD}"));
-        self.hosts.virsh("p1", &["start", WORKLOAD]).await?;
+        for (vm, file) in [(DNS, "dns.xml"), (WORKLOAD, "domain.xml")] {
+            self.hosts.virsh("p1", &["define", &self.guest.file(file)]).await?;
+            scenario.output.explain(&format!("p1$ virsh start {vm}"));
+            self.hosts.virsh("p1", &["start", vm]).await?;
+        }
         clusters::found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
         clusters::found(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
@@ -84,10 +85,8 @@ impl Lab {
     }
 
     async fn replicate(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        until("the VM to be listed", LONG, async || Ok(scenario.show("p1").await?)).await?;
-        let enable = ["vm", "enable", WORKLOAD, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4", "--wait"];
-        let first: VmDetail = scenario.run("p1", &enable).await?;
-        scenario.output.result(&format!("the first copy has sent {}", bytes(first.status.sent_bytes)));
+        site::protect(scenario, 2, &[(DNS, "1")]).await?;
+        scenario.run::<Value>("p1", &["vm", "set", WORKLOAD, "--port", "80"]).await?;
         self.follow(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
         let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
@@ -113,29 +112,25 @@ impl Lab {
             let address = format!("{address}/24");
             scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
         }
-        scenario.output.explain("QEMU, libvirtd, the agent and the VM service of p2 are killed.");
-        scenario.nodes.at("p2")?.kill()?;
-        self.hosts.cut_power("p2", WORKLOAD)?;
-        scenario.run::<Value>("r1", &["failover", "unplanned", WORKLOAD, "--yes", "--wait"]).await?;
+        scenario.output.explain("QEMU, libvirtd, the agents and the VM services of p1 and p2 are killed.");
+        for (host, vm) in [("p1", DNS), ("p2", WORKLOAD)] {
+            scenario.nodes.at(host)?.kill()?;
+            self.hosts.cut_power(host, vm)?;
+        }
+        site::bring_up(scenario).await?;
         self.ping(scenario, "r1", AWAY).await
     }
 
     async fn home(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        scenario.output.explain("p2 starts again.");
-        self.power_on(scenario, "p2").await?;
-        scenario.run::<Value>("r1", &["failover", "complete", WORKLOAD]).await?;
-        once_possible(scenario, &["failover", "reverse", WORKLOAD], &["--wait"]).await?;
+        scenario.output.explain("p1 and p2 start again.");
+        tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2"))?;
+        site::bring_home(scenario).await?;
         let before = self.count.get();
-        let begun = self.follow(scenario, "r1", "p2").await?;
-        check(begun >= before, || format!("the guest began at {begun}, although {before} was replicated"))?;
-        let sent = scenario.show("r1").await?.status.sent_bytes;
-        check(sent < DISK_BYTES / 8, || format!("{} went home", bytes(sent)))?;
-        scenario.output.result(&format!(
-            "it had counted on from {begun}; {} of {} went home",
-            bytes(sent),
-            bytes(DISK_BYTES)
-        ));
-        once_possible(scenario, &["failover", "planned", WORKLOAD], &["--yes", "--wait"]).await?;
+        let begun = self.follow(scenario, "p2", "r1").await?;
+        check(begun > before, || format!("the guest began at {begun}, although it had reached {before}"))?;
+        let (disks, own) = (self.hosts.virsh("p2", &["domblklist", WORKLOAD]).await?, self.guest.file("vda.qcow2"));
+        check(disks.contains(&own), || format!("it runs from {disks}"))?;
+        scenario.output.result(&format!("it has counted on from {begun}, in {own}"));
         self.ping(scenario, "p2", HOME).await
     }
 
@@ -167,7 +162,7 @@ impl Lab {
         let tracked = shown.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
         let read = tracked.map_or(DISK_BYTES, |disk| disk.read_bytes);
         check(read < DISK_BYTES / 8, || format!("a cycle has read {}", bytes(read)))?;
-        let folder = scenario.nodes.folder().join(format!("from-{from}"));
+        let folder = scenario.nodes.folder().join(format!("after-{}", self.count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
         let (count, begun) = guest::counts(&folder.join("vda.raw"))?;
         check(count > self.count.replace(count), || format!("the guest's count stands at {count}"))?;
@@ -176,14 +171,4 @@ impl Lab {
             .result(&format!("the newest point has count {count}; {from} has read {} of the disk for it", bytes(read)));
         Ok(begun)
     }
-}
-
-/// Runs a step of a failover at r1 as soon as its dry run finds nothing in the way.
-async fn once_possible(scenario: &Scenario, words: &[&str], options: &[&str]) -> Result<(), Refusal> {
-    until("nothing to be in the way", LONG, async || {
-        let plan: Value = scenario.quietly("r1", &[words, &["--dry-run"]].concat()).await?;
-        plan["blockers"].get(0).map_or(Ok(()), |blocker| Err(blocker.to_string().into()))
-    })
-    .await?;
-    scenario.run::<Value>("r1", &[words, options].concat()).await.map(drop)
 }

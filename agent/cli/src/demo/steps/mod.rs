@@ -12,6 +12,7 @@ mod points;
 mod replica_move;
 mod second_copy;
 mod settings;
+pub mod site;
 mod vm_service_down;
 
 use landfall_proto::Refusal;
@@ -50,5 +51,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     output.step("The newest recovery point equals the VM's disks byte for byte", comparison::run(scenario)).await?;
     output.step("A test failover runs while replication continues", failover::test(scenario)).await?;
     output.step("The VM's node fails, and the VM starts at the other site", failover::lost(scenario)).await?;
-    output.step("The VM returns, and only the differences are sent", failover::home(scenario)).await
+    output.step("The VM returns, and only the differences are sent", failover::home(scenario)).await?;
+    output.step("The whole site fails, and one command starts all its VMs", site::lost(scenario)).await?;
+    output.step("One more brings them home, to their own images", site::home(scenario)).await
 }

@@ -1,0 +1,92 @@
+//! The site as a whole: protected, lost, brought up and brought home, with one command each.
+
+use std::time::Duration;
+
+use landfall_api::shapes::run::{RunState, RunStatus};
+use landfall_api::shapes::site::{SiteProtected, SiteStatus};
+use landfall_proto::Refusal;
+use serde_json::Value;
+
+use crate::demo::scenario::Scenario;
+use crate::demo::until::{check, until};
+use crate::demo::vms::{self, SMALL, small};
+
+const NODES: [&str; 4] = ["p1", "p2", "p3", "p4"];
+/// The VMs that this step adds, with their boot orders.
+const FIRST: [(&str, &str); 2] = [("dns", "1"), ("db", "2")];
+/// How long first copies, or a site's return, may take.
+const LONG: Duration = Duration::from_secs(120);
+
+/// Every VM gets a replica. Then all nodes of their site lose power, and the VMs start at the other one.
+pub async fn lost(scenario: &Scenario) -> Result<(), Refusal> {
+    let (p2, p3) = (scenario.nodes.at("p2")?, scenario.nodes.at("p3")?);
+    (1..=SMALL).try_for_each(|number| vms::remove(&p3.vms(), &small(number)))?;
+    FIRST.iter().try_for_each(|(name, _)| vms::service(&p2.vms(), name, 64))?;
+    scenario.output.explain("The small VMs are deleted, and two new ones start: dns and db.");
+    protect(scenario, FIRST.len(), &FIRST).await?;
+    scenario.output.explain("All nodes of Cluster-P lose power, and their VMs with them.");
+    NODES.iter().try_for_each(|name| scenario.nodes.at(name)?.cut_power())?;
+    bring_up(scenario).await
+}
+
+/// The site returns, and takes its VMs back.
+pub async fn home(scenario: &Scenario) -> Result<(), Refusal> {
+    scenario.output.explain("Cluster-P has power again, and starts its old copies.");
+    for name in NODES {
+        scenario.nodes.at(name)?.start()?;
+    }
+    bring_home(scenario).await?;
+    let unused = scenario.show_vm("p2", "db").await?.stale_images;
+    check(unused.is_empty(), || format!("db does not use {unused:?}"))?;
+    scenario.output.result("db runs from its own image again");
+    Ok(())
+}
+
+/// Protects Cluster-P once it lists `count` VMs without a replica, and waits for their first copies.
+pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
+    until("the new VMs to be listed", LONG, async || {
+        let site: SiteStatus = scenario.quietly("p1", &["site", "status"]).await?;
+        let ready = site.unprotected.iter().filter(|vm| vm.fault.is_none()).count();
+        if (ready, site.unprotected.len()) == (count, count) { Ok(()) } else { Err(format!("{ready}").into()) }
+    })
+    .await?;
+    let words = ["site", "protect", "--frequency", "30", "--recovery-points", "4"];
+    let protected: SiteProtected = scenario.run("p1", &words).await?;
+    check(protected.enabled.len() == count, || format!("not protected: {:?}", protected.unprotected))?;
+    for (vm, order) in orders {
+        scenario.run::<Value>("p1", &["vm", "set", vm, "--order", order]).await?;
+    }
+    until("the first copies", LONG, async || {
+        let plan: RunStatus = scenario.quietly("r1", &["site", "drill", "--dry-run"]).await?;
+        plan.vms.iter().find(|vm| vm.point.is_none()).map_or(Ok(()), |vm| Err(vm.name.clone().into()))
+    })
+    .await?;
+    scenario
+        .output
+        .result(&format!("{} VMs have a replica, and every new one will", count + protected.replicated as usize));
+    Ok(())
+}
+
+/// Starts the VMs of the dead Cluster-P at the other site.
+pub async fn bring_up(scenario: &Scenario) -> Result<(), Refusal> {
+    told(scenario, &scenario.run("r1", &["site", "failover", "Cluster-P", "--yes"]).await?)
+}
+
+/// Brings them back as soon as Cluster-P is ready for them.
+pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
+    until("nothing to be in the way", LONG, async || {
+        let plan: RunStatus = scenario.quietly("p1", &["site", "failback", "--dry-run"]).await?;
+        plan.blockers.first().map_or(Ok(()), |blocker| Err(blocker.message.clone().into()))
+    })
+    .await?;
+    told(scenario, &scenario.run("p1", &["site", "failback", "--yes"]).await?)
+}
+
+/// Checks that a run has started its VMs in boot order, and prints it.
+fn told(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
+    let started = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
+    let is_ordered = started().all(|(order, at)| started().all(|(other, then)| order >= other || at <= then));
+    check(run.state == RunState::Succeeded && started().count() > 1 && is_ordered, || format!("{run:?}"))?;
+    run.vms.iter().for_each(|vm| scenario.output.result(&format!("order {}, {}: {}", vm.order, vm.name, vm.words)));
+    Ok(())
+}
