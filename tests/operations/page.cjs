@@ -12,6 +12,7 @@ const { chromium } = require("playwright-core");
 
 const [landfall, executablePath, pictures] = process.argv.slice(2);
 const VM = "VirtualMachine_Workload";
+const HOME = "p-broker-cap.contoso.com";
 const faults = [];
 
 const sees = (page, text) => page.getByText(text).locator("visible=true").first().waitFor();
@@ -19,14 +20,16 @@ const sees = (page, text) => page.getByText(text).locator("visible=true").first(
 /** By the keyboard. */
 const press = (page, name) => page.getByRole("button", { name, exact: true }).last().press("Enter");
 
-async function confirm(page, label) {
-  const input = page.getByLabel("type the VM's name");
+async function confirm(page, label, name) {
+  const input = page.getByLabel("To go on, type");
   await input.fill("another");
   assert(await page.getByRole("button", { name: label, exact: true }).isDisabled());
-  await input.fill(VM);
+  await input.fill(name);
   await input.press("Enter");
-  await sees(page, `Done: ${label}`);
 }
+
+const follow = (page, name) => page.getByRole("link", { name, exact: true }).press("Enter");
+const rows = page => page.locator("#vms h3").allInnerTexts();
 
 /** On a desk and on a telephone at night: nothing sticks out, and axe finds nothing against a screen reader or weak eyes. */
 async function inspect(page, name) {
@@ -58,61 +61,94 @@ async function aSocketThatIsNotFoundGetsBothRemedies() {
   await assert.rejects(ask("vms"), { remedy: /Limited access.*systemctl status landfall/ });
 }
 
-async function aQuietDay(home, away) {
-  await sees(away, "Nothing to do.");
-  assert(!away.url().includes("token"));
-  await inspect(away, "healthy");
-  await press(home, "Protect: small-01");
-  await press(home, "Replicate to Cluster-R");
-  await sees(away, "small-01");
-  await press(home, "Close");
-
-  await away.getByText("Events of this node").press("Enter");
-  await sees(away, "paired with");
-  await away.getByText("Settings of this site").press("Enter");
+async function theSettings(page) {
+  await follow(page, "Settings");
+  await page.getByLabel("Accept replicas").waitFor();
+  assert.equal(await page.getByRole("group", { name: "Other" }).count(), 0, "a setting has no group");
+  await page.getByLabel("Recovery target").fill("20m");
   for (const [value, answer] of [["<b>x</b>", "'<b>x</b>'"], ["7m", "Saved"]]) {
-    await away.getByLabel("notify_after", { exact: true }).fill(value);
-    await press(away, "Save notify_after");
-    await sees(away, answer);
+    await page.getByLabel("Alert after").fill(value);
+    await press(page, "Save");
+    await sees(page, answer);
   }
-  await inspect(away, "settings");
-  await away.reload();
-
-  for (const label of [`Try it here: ${VM}`, "Bring up here…"]) await press(away, label);
-  await sees(away, "which answers");
-  for (const label of ["Try it here…", "Try it here", "End the test…", "End the test"]) await press(away, label);
-  await sees(away, "Done: End the test");
-  await away.keyboard.press("Escape");
+  await page.reload();
+  assert.equal(await page.getByLabel("Recovery target").inputValue(), "20m");
+  await inspect(page, "settings");
+  await follow(page, "Overview");
 }
 
-async function replicateBack(page) {
-  for (const label of [`Replicate back: ${VM}`, "Replicate back"]) await press(page, label);
-  await sees(page, "Done: Replicate back");
-  await press(page, "Close");
+async function oneVm(home, away) {
+  await follow(home, "db");
+  await home.getByLabel("Frequency").selectOption("900");
+  await sees(home, "Saved");
+  for (const label of ["Pause", "Resume"]) await press(home, label);
+  await home.getByRole("button", { name: "Pause" }).waitFor();
+  await follow(home, "Overview");
+
+  await follow(away, VM);
+  await away.getByLabel("Addresses", { exact: true }).fill("10.9.0.5/24");
+  await press(away, "Save the addresses of eth0");
+  await sees(away, "Saved");
+  await sees(away, "Lag, at most");
+  await away.getByRole("combobox", { name: "Point" }).selectOption({ index: 0 });
+  await inspect(away, "vm");
+  await press(away, "Bring up here from this point…");
+  await sees(away, "which answers");
+  for (const label of ["Close", "Try it here from this point…", "Try it here", "End the test…", "End the test"]) await press(away, label);
+  await sees(away, "Done: End the test");
+  await away.keyboard.press("Escape");
+  await follow(away, "Overview");
+}
+
+async function aQuietDay(home, away) {
+  await sees(away, "This site could take over from Cluster-P now");
+  assert(!away.url().includes("token"));
+  await home.getByRole("button", { name: "Protect: mail" }).waitFor();
+  assert.deepEqual(await rows(home), ["mail", "dns", "db", VM]);
+  await sees(home, "1 VM of this site without a replica");
+  await inspect(home, "unprotected");
+  for (const label of ["Protect all…", "Protect all"]) await press(home, label);
+  await sees(home, "The first copies have begun");
+  await press(home, "Close");
+  await away.getByLabel("Order of mail").fill("3");
+  await away.keyboard.press("Tab");
+  await home.locator("#vms li:nth-child(3)", { hasText: "mail" }).waitFor();
+  await away.getByText("Events of this node").press("Enter");
+  await sees(away, "paired with");
+  await theSettings(away);
+  await oneVm(home, away);
+
+  for (const label of ["Drill now…", "Drill now"]) await press(away, label);
+  const [report] = await Promise.all([away.waitForEvent("download"), press(away, "Report of the drill")]);
+  assert.match(readFileSync(await report.path(), "utf8"), /within the target of 20 min/);
+  await sees(away, "0 of 4 proven");
+  await away.getByRole("button", { name: "End the test" }).first().waitFor({ state: "hidden" });
+  await inspect(away, "healthy");
 }
 
 async function theNight(home, away, switchPower) {
+  const before = await rows(away);
   switchPower();
   await sees(home, "What you see below is from");
-  await sees(away, "landfall failover unplanned");
+  await sees(away, "Cluster-P is down since");
+  await away.locator("#vms li.critical").nth(3).waitFor();
+  assert.deepEqual([await rows(away), await away.getByRole("button").count(), await away.locator("meter:visible").count()], [before, 1, 0]);
   await inspect(away, "site-lost");
-  await press(away, `Bring up here: ${VM}`);
-  await sees(away, "You lose all");
+  await press(away, "Bring the site up here…");
+  await sees(away, "You lose");
   await inspect(away, "failover");
-  await confirm(away, "Bring up here");
-  await press(away, "Make it final");
-  await sees(away, "does not answer");
+  await confirm(away, "Bring the site up here", HOME);
+  await away.locator("#now table").waitFor();
+  await away.reload();
+  await sees(away, "4 of 4 VMs came up here");
+  await inspect(away, "failed-over");
 
   switchPower();
-  await press(home, `Keep the other site's VM: ${VM}`);
-  await confirm(home, "Keep the other site's VM");
-  await press(home, "Close");
-  await press(away, "Close");
-  await replicateBack(away);
-  await press(away, `Move to other site: ${VM}`);
-  await confirm(away, "Move to other site");
-  await replicateBack(home);
-  await home.getByRole("button", { name: `Move to other site: ${VM}` }).waitFor();
+  await press(away, "Bring it home…");
+  await confirm(away, "Bring it home", HOME);
+  await sees(home, "The failback of 4 VMs is under way");
+  await inspect(home, "failback");
+  await sees(home, "Cluster-R could take over from this site now");
 }
 
 async function main() {

@@ -1,6 +1,10 @@
 // The way to the agent: through Cockpit if the page runs there, else through `landfall web` with its token.
 
-const cockpit = /** @type {any} */ (window).cockpit;
+/** @import {AgentEvent, Refusal} from "./shapes.js" */
+/** @typedef {{stream: (take: (piece: string) => void) => {then: (done: (value: unknown) => void, failed: (cause: unknown, text?: string) => void) => void}}} Request */
+/** @typedef {{http: (socket: string, options: object) => {request: (options: object) => Request}}} Cockpit */
+
+const { cockpit } = /** @type {{cockpit?: Cockpit}} */ (window);
 const channel = cockpit?.http("/run/landfall/landfall.sock", { superuser: "try" });
 
 function token() {
@@ -12,9 +16,7 @@ function token() {
   return sessionStorage.getItem("token");
 }
 
-/** @typedef {{code?: string, message: string, remedy?: string | null}} Refusal */
-
-/** @param {string} body @param {any} cause @returns {Refusal} */
+/** @param {string} body @param {unknown} cause @returns {Refusal} */
 function refusal(body, cause) {
   try {
     const { error } = JSON.parse(body);
@@ -22,10 +24,11 @@ function refusal(body, cause) {
   } catch {
     // It is not the agent that has answered.
   }
+  const problem = cause instanceof Object && "problem" in cause && cause.problem;
   const access = "press “Limited access” at the top, or join the group `landfall`";
-  if (cause?.problem === "access-denied") return { message: "you may not use the agent", remedy: access };
+  if (problem === "access-denied") return { message: "you may not use the agent", remedy: access };
   // Cockpit's newer bridge says this of a socket that is denied, too.
-  if (cause?.problem === "not-found") {
+  if (problem === "not-found") {
     return { message: "the agent does not run, or you may not use it", remedy: `${access}; otherwise see \`systemctl status landfall\`` };
   }
   const remedy = channel ? "see `systemctl status landfall`" : "see whether `landfall web` still runs";
@@ -52,7 +55,10 @@ async function exchange(method, path, body, take) {
   if (!response.ok) throw response;
 }
 
-/** The answer to a request of docs/api.md; throws a Refusal. @param {string} path @param {object} [body] */
+/**
+ * The answer to a request of docs/api.md; throws a Refusal.
+ * @template T @param {string} path @param {object} [body] @returns {Promise<T>}
+ */
 export async function ask(path, method = "GET", body = undefined) {
   let text = "";
   try {
@@ -63,7 +69,7 @@ export async function ask(path, method = "GET", body = undefined) {
   }
 }
 
-/** Passes on the agent's events until their stream ends. @param {(event: any) => void} take */
+/** Passes on the agent's events until their stream ends. @param {(event: AgentEvent) => void} take */
 export function follow(take) {
   let rest = "";
   return exchange("GET", "/v1/events?recent=50", "", piece => {

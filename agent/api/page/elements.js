@@ -1,5 +1,6 @@
 // Elements and words. Text only ever becomes text nodes: names of VMs come from another site.
 
+/** @import {LossIfDied, Refusal} from "./shapes.js" */
 /** @typedef {Node | string | false | null | undefined} Child */
 
 /** @param {Child[]} children */
@@ -34,7 +35,8 @@ function update(old, fresh) {
     const there = before[place];
     if (there instanceof HTMLElement && node instanceof HTMLElement && there.tagName === node.tagName && there.id === node.id) {
       for (const { name, value } of node.attributes) there.setAttribute(name, value);
-      Object.assign(there, { onclick: node.onclick, className: node.className });
+      for (const name of there.getAttributeNames()) if (name !== "open" && !node.hasAttribute(name)) there.removeAttribute(name);
+      Object.assign(there, { onclick: node.onclick, onchange: node.onchange });
       update(there, node);
     } else if (!there) old.append(node);
     else if (!there.isEqualNode(node)) there.replaceWith(node);
@@ -57,7 +59,7 @@ export function span(seconds) {
   return seconds < 7200 ? `${Math.ceil(seconds / 60)} min` : `${Math.ceil(seconds / 3600)} h`;
 }
 
-/** A loss: the age of the recovery point, and the loss if a silent site is dead. @param {number} age @param {{at: string, seconds: number}?} dead */
+/** A loss: the age of the recovery point, and the loss if a silent site is dead. @param {number} age @param {LossIfDied?} dead */
 export const lossText = (age, dead) =>
   dead ? `${span(dead.seconds)} if its site died at ${time(dead.at)}; ${span(age)} if only the line is down` : span(age);
 
@@ -74,6 +76,23 @@ export const sentence = text =>
     .split("`")
     .map((piece, place) => (place % 2 ? make("code", {}, ...piece.split(/( )/).map(unbroken)) : piece));
 
-/** @param {any} refusal @param {Child[]} more */
-export const refused = ({ message, remedy }, ...more) =>
-  make("div", { className: "card critical" }, make("strong", {}, ...sentence(message)), remedy && make("p", {}, ...sentence(remedy)), ...more);
+/** @param {unknown} refusal what `ask` has thrown, or the agent has named @param {Child[]} more */
+export function refused(refusal, ...more) {
+  const { message, remedy } = /** @type {Refusal} */ (refusal);
+  return make("div", { className: "card critical" }, make("strong", {}, ...sentence(message)), remedy && make("p", {}, ...sentence(remedy)), ...more);
+}
+
+/** @param {number} count */
+export const machines = count => (count === 1 ? "1 VM" : `${count} VMs`);
+
+/** The time alone if it is of today. @param {string} utc */
+export function clock(utc) {
+  const date = new Date(utc);
+  return date.toLocaleString(undefined, { dateStyle: date.toDateString() === new Date().toDateString() ? undefined : "medium", timeStyle: "short" });
+}
+
+/** @param {string} label @param {() => void} onclick @param {Partial<HTMLButtonElement>} more */
+export const choice = (label, onclick, more = {}) => make("button", { type: "button", onclick, ...more }, label);
+
+/** @param {number} seconds */
+export const pause = seconds => new Promise(done => setTimeout(done, seconds * 1000));

@@ -2,9 +2,11 @@
 // The agent names each step, so it is the same here, after a reload and in a terminal.
 
 import { ask } from "./agent.js";
-import { lossText, make, part, refused, sentence, sign, time } from "./elements.js";
+import { confirmation, view, work as inDialog } from "./dialog.js";
+import { choice, lossText, make, refused, sentence, sign, time } from "./elements.js";
 
-/** @typedef {import("./elements.js").Child} Child */
+/** @import {Child} from "./elements.js" */
+/** @import {FailoverPlan, FailoverStatus, Peer, Vm, VmDetail} from "./shapes.js" */
 /** @typedef {{label: string, says: string, request: object, typed?: boolean}} Step */
 
 /** The agent's actions. @type {Record<string, Step>} */
@@ -48,83 +50,57 @@ const STEPS = {
 };
 const WAIT_SECONDS = 3600;
 
-const dialog = /** @type {HTMLDialogElement} */ (part("dialog"));
-/** Counts what the dialog has shown: a late answer must not replace something newer. */
-let shown = 0;
+/** @param {Vm} vm @param {string} doing @param {() => Promise<HTMLElement>} task @returns {Promise<void>} */
+const work = (vm, doing, task) => inDialog(vm.name, doing, task, again(vm));
 
-/** @param {any} vm @param {string} place @param {string} className */
-export function button(vm, place, className) {
-  const action = vm.next?.site === "here" && vm.next.action;
-  const label = action === "enable" ? "Protect" : STEPS[action]?.label ?? "Next step";
-  const onclick = () => {
-    dialog.showModal();
-    work(vm, "Checking…", () => next(vm));
-  };
-  return make("button", { id: `${place}-${vm.uuid}`, className, ariaLabel: `${label}: ${vm.name}`, onclick }, `${label}…`);
-}
-
-/** @param {string} label @param {() => void} onclick */
-const choice = (label, onclick) => make("button", { type: "button", onclick }, label);
-
-/** @param {string} title @param {Child[]} content @param {Child[]} buttons */
-const view = (title, content, ...buttons) =>
-  make("form", { onsubmit: event => event.preventDefault() },
-    make("h2", { id: "dialog-title", tabIndex: -1 }, title),
-    ...content,
-    make("div", { className: "buttons" }, ...buttons, choice("Close", () => dialog.close())));
-
-/** @param {any} vm */
+/** @param {Vm} vm */
 const again = vm => choice("Check again", () => work(vm, "Checking…", () => next(vm)));
 
-/** Shows `doing` until `task` has the next view. @param {any} vm @param {string} doing @param {() => Promise<HTMLElement>} task */
-async function work(vm, doing, task) {
-  const turn = ++shown;
-  const show = (/** @type {HTMLElement} */ content) => {
-    dialog.replaceChildren(content);
-    part("dialog-title").focus();
-  };
-  show(view(`${vm.name}: ${doing}`, []));
-  const result = await task().catch(refusal => view(`${vm.name}: not done`, [refused(refusal)], again(vm)));
-  if (turn === shown) show(result);
+/** @param {Vm} vm @param {string} place @param {string} className */
+export function button(vm, place, className) {
+  const action = (vm.next?.site === "here" && vm.next.action) || "";
+  const label = action === "enable" ? "Protect" : STEPS[action]?.label ?? "Next step";
+  return choice(`${label}…`, () => work(vm, "Checking…", () => next(vm)), { id: `${place}-${vm.uuid}`, className, ariaLabel: `${label}: ${vm.name}` });
 }
 
-/** The view of the step that comes now. @param {any} before @param {string} [done] what has just succeeded @returns {Promise<HTMLElement>} */
+/** The button for a test or a failover from one point. @param {Vm} vm @param {string} name @param {() => number} point */
+export const fromPoint = (vm, name, point) =>
+  choice(`${STEPS[name].label} from this point…`, () => work(vm, "Checking…", () => offer(vm, name, [], [], point())));
+
+/** The view of the step that comes now. @param {Vm} before @param {string} [done] what has just succeeded @returns {Promise<HTMLElement>} */
 async function next(before, done) {
+  /** @type {VmDetail} */
   const vm = await ask(`vms/${before.uuid}`);
   if (vm.phase === "unprotected") return protect(vm);
+  /** @type {FailoverStatus} */
   const { fault, next: step } = await ask(`vms/${vm.uuid}/failover`);
   const lead = [done && make("p", {}, sign("good", `Done: ${done}`)), fault && refused(fault)];
-  const action = step?.site === "here" && step.action;
+  const action = (step?.site === "here" && step.action) || "";
   const choices = [action, ...(step?.alternatives ?? [])].filter(name => STEPS[name]);
   // After a step, one that nobody needs is not pressed upon anybody.
-  if (STEPS[action] && !(done && step.need === "optional")) return offer(vm, action, choices, lead);
+  if (STEPS[action] && !(done && step?.need === "optional")) return offer(vm, action, choices, lead);
   const says = step ? `${step.need === "waiting" ? "Now" : "Next"}: ${step.sentence}` : "Nothing can be done now.";
   return view(vm.name, [...lead, make("p", {}, ...sentence(says))], again(vm), ...choices.map(name => detour(vm, name, choices)));
 }
 
-/** @param {any} vm @param {string} name @param {string[]} choices */
+/** @param {Vm} vm @param {string} name @param {string[]} choices */
 const detour = (vm, name, choices) => choice(`${STEPS[name].label}…`, () => work(vm, "Checking…", () => offer(vm, name, choices, [])));
 
 /**
  * The view of one of the agent's `choices`, out of its dry run.
- * @param {any} vm @param {string} name @param {string[]} choices @param {Child[]} lead @returns {Promise<HTMLElement>}
+ * @param {Vm} vm @param {string} name @param {string[]} choices @param {Child[]} lead @param {number} [point]
+ * @returns {Promise<HTMLElement>}
  */
-async function offer(vm, name, choices, lead) {
+async function offer(vm, name, choices, lead, point) {
   const { label, says, request, typed } = STEPS[name];
-  const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, ...more });
-  /** @type {{steps: string[], warnings: string[], blockers: any[], taken_at: string, loss_seconds: number, loss_if_died: any}} */
-  const plan = await send({ dry_run: true });
+  const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, point, ...more });
+  const plan = /** @type {FailoverPlan} */ (await send({ dry_run: true }));
   const isBlocked = plan.blockers.length > 0;
-  const go = make("button", { className: typed ? "danger" : "main", disabled: Boolean(typed) }, label);
-  const input = make("input", { autocomplete: "off", autocapitalize: "off", spellcheck: false });
-  input.oninput = () => void (go.disabled = input.value.trim() !== vm.name);
-  go.onclick = (/** @type {Event} */ event) => {
-    event.preventDefault();
+  const { go, field } = confirmation(label, typed ? vm.name : null, "To go on, type the VM's name", confirmed =>
     work(vm, "working… It goes on if you close this.", async () => {
-      await send({ name: typed ? input.value.trim() : null, wait_seconds: WAIT_SECONDS });
+      await send({ name: confirmed, wait_seconds: WAIT_SECONDS });
       return next(vm, label);
-    });
-  };
+    }));
   const lost = name === "unplanned" && plan.taken_at &&
     `You lose all that the VM has written after ${time(plan.taken_at)}: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`;
   return view(`${label}: ${vm.name}`, [
@@ -134,15 +110,16 @@ async function offer(vm, name, choices, lead) {
     make("ol", {}, ...plan.steps.map(step => make("li", {}, ...sentence(step)))),
     ...plan.warnings.map(warning => make("p", {}, sign("warning", "Note: "), ...sentence(warning))),
     ...plan.blockers.map(blocker => refused(blocker)),
-    typed && !isBlocked && make("p", {}, make("label", {}, "To go on, type the VM's name", input)),
+    !isBlocked && field,
   ], ...choices.filter(other => other !== name).map(other => detour(vm, other, choices)), isBlocked ? again(vm) : go);
 }
 
-/** @param {any} vm */
+/** @param {VmDetail} vm */
 async function protect(vm) {
-  /** @type {any[]} */
+  /** @type {Peer[]} */
   const peers = vm.fault ? [] : await ask("peers");
-  const enable = (/** @type {any} */ peer) => work(vm, "working…", async () => {
+  const enable = (/** @type {Peer} */ peer) => work(vm, "working…", async () => {
+    /** @type {VmDetail} */
     const { notes } = await ask(`vms/${vm.uuid}/replication`, "PUT", { to: peer.cap, frequency_seconds: 300, recovery_points: 4 });
     return view(vm.name, ["The first copy has begun.", ...notes].map(note => make("p", {}, ...sentence(note))));
   });

@@ -1,9 +1,13 @@
 // What to do now, the sites, and the VMs.
 
-import { draw, lossText, make, part, sentence, sign, size, span, time } from "./elements.js";
+import { ask } from "./agent.js";
+import { work } from "./dialog.js";
+import { clock, draw, machines, make, part, sentence, sign, size, span, time } from "./elements.js";
 import { button } from "./failover.js";
+import { card } from "./site.js";
 
-/** The agent's last answers; each is missing until it has come. @typedef {{cluster?: any, peers?: any[], vms?: any[], doctor?: any}} Known */
+/** @import {Child} from "./elements.js" */
+/** @import {Finding, Known, SitePeer, Vm} from "./shapes.js" */
 
 /** More rows than this are found by their name. */
 const ROWS_MAX = 100;
@@ -21,28 +25,34 @@ const APART = {
   returning: "Not protected yet",
 };
 
-/** @param {number} count */
-const machines = count => (count === 1 ? "1 VM" : `${count} VMs`);
+/** @param {Finding} finding */
+const told = ({ level, about, message, remedy }) => [
+  make("p", {}, sign(level, `${about}: `), ...sentence(message)),
+  make("p", {}, ...sentence(remedy)),
+];
+
+/** Whether the card of a site speaks for its VMs. @param {SitePeer} peer */
+const isTold = peer => Boolean(peer.silent_since) || (peer.run?.state === "running" && peer.run.goal !== "drill");
 
 /** @param {Known} known */
-export function drawNow({ doctor, vms }) {
-  if (!doctor || !vms) return draw("now", make("p", { className: "card" }, "Not known yet."));
-  const [first, ...more] = doctor.causes;
-  draw("spoken", first ? `${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}` : "Nothing to do");
-  if (!first) {
-    const [worst] = vms.filter(vm => !APART[vm.phase]).sort((a, b) => b.recoverable_rpo_seconds - a.recoverable_rpo_seconds);
-    const cost = worst ? `The most that would be lost: ${span(worst.recoverable_rpo_seconds)} (${worst.name}).` : "No VM is protected yet.";
-    return draw("now", make("div", { className: "card good" }, sign("good", "Nothing to do."), make("p", {}, cost)));
-  }
-  /** @param {any} finding */
-  const told = ({ level, about, message, remedy }) => [
-    make("p", {}, sign(level, `${about}: `), ...sentence(message)),
-    make("p", {}, ...sentence(remedy)),
-  ];
+export function drawNow({ doctor, vms, site, peers: paired = [] }) {
+  if (!vms || !site) return draw("now", make("p", { className: "card" }, "Not known yet."));
+  const unprotected = site.unprotected.filter(vm => !vm.is_exempt && !vm.fault).length;
+  const peers = [...site.peers].sort((a, b) => Number(!a.silent_since) - Number(!b.silent_since));
+  // The VMs of a site that is down or in a run have their findings from that.
+  const busy = peers.filter(peer => isTold(peer) || peer.failed_over > 0);
+  const covered = [...busy.map(peer => peer.cap), ...vms.filter(vm => busy.some(peer => peer.cap === vm.connection_point)).map(vm => vm.name)];
+  // The last findings may be from before the site counted as silent.
+  covered.push(...paired.filter(peer => peer.silent_since).flatMap(peer => peer.members.map(member => member.fqdn)));
+  const [first, ...more] = doctor?.causes.filter(({ about }) => !about.split(" -> ").some(end => covered.includes(end))) ?? [];
+  const cards = peers.map(peer => card(peer, vms, unprotected));
+  draw("spoken", cards[0]?.firstChild?.textContent, first && ` ${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}`);
+  const alone = peers.length === 0 && make("p", { className: "card idle" }, ...sentence("Pair this site with another one: `landfall peer invite --authorize`."));
+  if (!first) return draw("now", alone, ...cards);
   const named = vms.filter(vm => vm.name === first.about);
   const acts = named.length === 1 && named[0].next?.need === "due" && named[0].next.site === "here";
-  const others = make("ul", {}, ...more.slice(0, ROWS_MAX).map((/** @type {any} */ one) => make("li", {}, ...told(one))));
-  draw("now", make("div", { className: `card ${first.level}` },
+  const others = make("ul", {}, ...more.slice(0, ROWS_MAX).map(one => make("li", {}, ...told(one))));
+  draw("now", alone, ...cards, make("div", { id: "findings", className: `card ${first.level}` },
     ...told(first),
     make("p", {}, acts && button(named[0], "now", "main")),
     more.length > 0 && make("details", {}, make("summary", {}, `${more.length} more`), others)));
@@ -53,16 +63,16 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
   if (!cluster) return;
   draw("site", `${cluster.cluster}, node ${cluster.node}`);
   document.title = `${cluster.cluster} – Landfall`;
-  /** @param {string} title @param {string} cap @param {Node[]} nodes @param {import("./elements.js").Child[]} more */
+  /** @param {string} title @param {string} cap @param {Node[]} nodes @param {Child[]} more */
   const site = (title, cap, nodes, ...more) =>
     make("div", { className: "card" }, make("h3", {}, title), make("small", {}, cap), make("ul", {}, ...nodes), ...more);
-  const own = cluster.members.map((/** @type {any} */ { node, state, role }) => {
+  const own = cluster.members.map(({ node, state, role }) => {
     const duty = node === cluster.owner ? " owns the broker" : role === "witness" && " witness";
     return make("li", {}, `${node} `, sign(TONES[state] ?? "idle", state), make("small", {}, duty));
   });
   const others = peers.map(peer => {
-    const nodes = peer.members.map((/** @type {any} */ { node, fqdn }) => {
-      const misses = (/** @type {any} */ one) => one.code === "unreachable_control" && one.about === `${cluster.node} -> ${fqdn}`;
+    const nodes = peer.members.map(({ node, fqdn }) => {
+      const misses = (/** @type {Finding} */ one) => one.code === "unreachable_control" && one.about === `${cluster.node} -> ${fqdn}`;
       const silent = peer.silent_since || doctor?.findings.some(misses);
       return make("li", {}, `${node} `, silent ? sign("critical", "silent") : doctor ? sign("good", "answers") : sign("idle", "unknown"));
     });
@@ -74,48 +84,61 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
   draw("sites", site(`${cluster.cluster} (this site)`, cluster.cap, own, !cluster.quorate && sign("critical", "no quorum")), ...others);
 }
 
-/** A healthy VM counts by its interval, so that its row keeps its place. @param {any} vm */
-function exposure(vm) {
-  if (vm.health === "normal") return vm.interval_seconds;
-  return APART[vm.phase] ? 0 : vm.recoverable_rpo_seconds ?? Number.MAX_VALUE;
-}
-/** @param {any} vm */
-const gravity = vm => ["normal", "warning", "critical"].indexOf(vm.health);
-
-/** @param {any} vm */
-function loss({ phase, copy, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: interval }) {
+/** @param {Vm} vm */
+export function loss({ phase, copy, health, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: seconds }) {
   if (APART[phase]) return [APART[phase]];
   if (copy) {
     const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
     return [`Copying: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
   }
   if (age === null) return ["No recovery point is known here"];
+  if (dead) return [`You would lose ${span(dead.seconds)}`, make("small", {}, `${span(age)} if only the line is down`)];
+  const interval = seconds ?? 300;
   const scale = { max: 6 * interval, low: 2 * interval, high: 5 * interval, optimum: 0, value: age, ariaHidden: "true" };
-  return [`You would lose ${lossText(age, dead)}`, make("meter", scale)];
+  return [`You would lose ${span(age)}`, health === "normal" && make("meter", scale)];
 }
 
-/** @param {any} vm */
-function row(vm) {
-  const [tone, [reason]] = [TONES[vm.health] ?? "idle", vm.health_details];
+/** The field for a VM's order or port. @param {Vm} vm @param {"order" | "port"} key @param {string} place */
+export function bootField(vm, key, place) {
+  const [label, max] = key === "order" ? ["Order", "9"] : ["Port", "65535"];
+  const onchange = (/** @type {Event} */ { target }) => {
+    const input = /** @type {HTMLInputElement} */ (target);
+    ask(`vms/${vm.uuid}/boot`, "PATCH", { [key]: Number(input.value) }).catch(refusal => {
+      input.value = input.defaultValue;
+      work(vm.name, "", () => Promise.reject(refusal));
+    });
+  };
+  const id = `${place}-${key}-${vm.uuid}`;
+  const input = make("input", { id, type: "number", min: "1", max, defaultValue: `${vm[key] ?? ""}`, ariaLabel: `${label} of ${vm.name}`, onchange });
+  return make("label", { className: key }, make("small", {}, label), input);
+}
+
+/** @param {Vm} vm @param {boolean} isQuiet whether the card of its site speaks for it */
+function row(vm, isQuiet) {
+  const tone = TONES[vm.health] ?? "idle";
+  const reason = !isQuiet && vm.health_details[0];
   const here = vm.role === "primary" ? vm.phase !== "left" && (vm.primary_host ?? "no node") : APART[vm.phase] && vm.phase !== "returning" && vm.replica_host;
   const copies = vm.in_sync.length > 0 && !APART[vm.phase] && `, replica on ${vm.in_sync.join(" and ")}`;
+  const proof = vm.order !== null && (vm.proven_at ? `booted in a drill ${clock(vm.proven_at)}` : "not proven to boot");
   return make("li", { id: `vm-${vm.uuid}`, className: `card ${tone}` },
     make("div", {},
-      make("h3", {}, vm.name),
+      make("h3", {}, make("a", { id: `open-${vm.uuid}`, href: `#vm=${vm.uuid}` }, vm.name)),
       tone !== "idle" && sign(tone, `${vm.health} `),
       make("small", {}, here ? `on ${here}` : "at the other site", copies)),
-    make("div", {}, ...loss(vm)),
-    button(vm, "row", ""),
+    make("div", { className: "lines" }, ...loss(vm), make("small", {}, proof)),
+    make("div", { className: "boot" }, vm.order !== null && bootField(vm, "order", "row"), vm.order !== null && bootField(vm, "port", "row")),
+    make("div", {}, !isQuiet && button(vm, "row", "")),
     reason && make("small", { className: "reason" }, ...sentence(reason.message)));
 }
 
-/** @param {Known} known */
-export function drawVms({ vms }) {
+/** In boot order, so that rows keep their places whatever happens. @param {Known} known */
+export function drawVms({ vms, site }) {
   if (!vms) return;
   const wanted = /** @type {HTMLInputElement} */ (part("filter")).value.toLowerCase();
   part("search").hidden = vms.length <= 10 && !wanted;
   const found = vms.filter(vm => vm.phase !== "test" && vm.name.toLowerCase().includes(wanted));
-  found.sort((a, b) => gravity(b) - gravity(a) || exposure(b) - exposure(a));
+  found.sort((a, b) => (a.order ?? 0) - (b.order ?? 0));
+  const isQuiet = (/** @type {Vm} */ vm) => Boolean(site?.peers.some(peer => peer.cap === vm.connection_point && isTold(peer)));
   const rest = found.length > ROWS_MAX ? `And ${found.length - ROWS_MAX} more.` : found.length === 0 && "No VM.";
-  draw("vms", ...found.slice(0, ROWS_MAX).map(row), rest && make("li", { className: "card" }, rest));
+  draw("vms", ...found.slice(0, ROWS_MAX).map(vm => row(vm, isQuiet(vm))), rest && make("li", { className: "card" }, rest));
 }

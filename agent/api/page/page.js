@@ -1,22 +1,20 @@
 // Keeps the page current. Each part is drawn when its answer comes: beside a dead node some take seconds.
 
 import { ask, follow } from "./agent.js";
-import { draw, make, part, refused, sentence, sign, time } from "./elements.js";
+import { draw, make, part, pause, refused, sentence, sign, time } from "./elements.js";
 import { drawNow, drawSites, drawVms } from "./overview.js";
 import { drawSettings } from "./settings.js";
+import { drawVm } from "./vm.js";
 
 const EVENTS_MAX = 100;
 /** An agent that hangs counts as gone after so many seconds. */
 const PATIENCE = 15;
 
-/** @type {import("./overview.js").Known} */
+/** @type {import("./shapes.js").Known} */
 const known = {};
 /** Why a part is not current, by part. */
 const failures = new Map();
 let current = "";
-
-/** @param {number} seconds */
-const pause = seconds => new Promise(done => setTimeout(done, seconds * 1000));
 
 function drawAll() {
   const [failure] = failures.values();
@@ -36,7 +34,7 @@ async function poll(name, seconds) {
       drawAll();
     }, PATIENCE * 1000);
     try {
-      known[name] = await ask(name);
+      Object.assign(known, { [name]: await ask(name) });
       failures.delete(name);
     } catch (refusal) {
       failures.set(name, refusal);
@@ -59,6 +57,21 @@ async function followEvents() {
   }
 }
 
+const shownVm = () => /^#vm=([0-9a-f-]{36})$/.exec(location.hash)?.[1] ?? "";
+
+/** The address says which view is shown, so a reload and the browser's Back keep it. */
+function chooseView() {
+  const chosen = shownVm() ? "vm-view" : location.hash === "#settings" ? "settings-view" : "overview";
+  for (const id of ["overview", "vm-view", "settings-view"]) part(id).hidden = id !== chosen;
+  if (chosen === "settings-view") drawSettings();
+  drawVm(shownVm());
+  scrollTo(0, 0);
+}
+
+async function followVm() {
+  for (;; await drawVm(shownVm())) await pause(5);
+}
+
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 function chooseColours() {
   // Cockpit's own switch.
@@ -69,9 +82,12 @@ function chooseColours() {
 prefersDark.onchange = window.onstorage = chooseColours;
 chooseColours();
 part("filter").oninput = drawAll;
-part("settings-part").ontoggle = drawSettings;
+window.onhashchange = chooseView;
 poll("cluster", 3);
 poll("peers", 3);
+poll("site", 2);
 poll("vms", 3);
 poll("doctor", 10);
 followEvents();
+chooseView();
+followVm();

@@ -21,7 +21,7 @@ use crate::server::answer::Refused;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The same files are Cockpit's package.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/page.css", "text/css", include_str!("../page/page.css")),
     ("/page.js", SCRIPT, include_str!("../page/page.js")),
@@ -29,6 +29,10 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/elements.js", SCRIPT, include_str!("../page/elements.js")),
     ("/failover.js", SCRIPT, include_str!("../page/failover.js")),
     ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
+    ("/charts.js", SCRIPT, include_str!("../page/charts.js")),
+    ("/dialog.js", SCRIPT, include_str!("../page/dialog.js")),
+    ("/site.js", SCRIPT, include_str!("../page/site.js")),
+    ("/vm.js", SCRIPT, include_str!("../page/vm.js")),
     ("/settings.js", SCRIPT, include_str!("../page/settings.js")),
     ("/base1/cockpit.js", SCRIPT, ""),
 ];

@@ -28,7 +28,7 @@ impl Scale {
         let disk = asked.disk.clone();
         if asked.web {
             // It may run for hours, and people read the times.
-            return Self { interval_ms: 30_000, ..Self::of(&Demo { web: false, ..asked.clone() }) };
+            return Self { interval_ms: 5_000, ..Self::of(&Demo { web: false, ..asked.clone() }) };
         }
         if asked.fast {
             return Self { disk, image_bytes: 24 * MIB, guest_bytes: 4 * MIB, pause_us: 50_000, interval_ms: 250 };

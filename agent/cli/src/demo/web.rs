@@ -4,11 +4,9 @@ use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
-use super::processes;
 use super::scenario::{P_CAP, R_CAP, Scenario};
 use super::steps::clusters;
-use super::until::io;
-use super::vms::{SECOND, WORKLOAD, small};
+use super::vms::{self, WORKLOAD};
 
 /// Runs until it is dropped.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
@@ -29,10 +27,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     loop {
         output.explain("Enter cuts the power of Cluster-P. Ctrl-C ends the demo and removes everything.");
         presses.recv().await;
-        p1.kill()?;
-        for folder in std::fs::read_dir(p1.vms()).into_iter().flatten().flatten() {
-            processes::working_in(&folder.path()).into_iter().try_for_each(processes::kill)?;
-        }
+        p1.cut_power()?;
         output.explain(
             "Cluster-P is dead. The page of Cluster-R shows that within half a minute. Enter starts it again.",
         );
@@ -43,9 +38,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
-    for vm in [SECOND, &small(1)] {
-        let (from, to) = (scenario.nodes.at("p3")?.vms().join(vm), scenario.nodes.at("p1")?.vms().join(vm));
-        std::fs::rename(&from, to).map_err(|error| io(&from, &error))?;
+    for (name, memory_mib) in [("dns", 64), ("db", 256), ("mail", 128)] {
+        vms::service(&scenario.nodes.at("p1")?.vms(), name, memory_mib)?;
     }
     for name in ["p1", "r1", "r2", "rw"] {
         let node = scenario.nodes.at(name)?;
@@ -57,13 +51,15 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
     clusters::pair(scenario).await?;
     clusters::authorize_both(scenario).await?;
     tokio::try_join!(clusters::seen(scenario, "p1", 1, 1), clusters::seen(scenario, "r1", 3, 2))?;
-    for vm in [WORKLOAD, SECOND] {
+    scenario.run::<Value>("r1", &["settings", "set", "keep_days=14"]).await?;
+    for (vm, order) in [(WORKLOAD, "5"), ("dns", "1"), ("db", "2")] {
         scenario
             .run::<Value>(
                 "p1",
-                &["vm", "enable", vm, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4", "--wait"],
+                &["vm", "enable", vm, "--to", R_CAP, "--frequency", "5", "--recovery-points", "12", "--wait"],
             )
             .await?;
+        scenario.run::<Value>("p1", &["vm", "set", vm, "--order", order]).await?;
     }
     Ok(())
 }

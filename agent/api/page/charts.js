@@ -1,0 +1,49 @@
+// Small charts over time, as SVG. Their words stand beside them as text.
+
+import { clock, make } from "./elements.js";
+
+/** @import {Point, Sample} from "./shapes.js" */
+
+/** @param {string} tag @param {Record<string, string | number>} attributes @param {(Node | string)[]} children */
+function shape(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, `${value}`);
+  element.append(...children);
+  return element;
+}
+
+/** Where each time lies between the first and the last, from 0 to 1. @param {string[]} times */
+function places(times) {
+  const millis = times.map(Date.parse);
+  const [first, last] = [Math.min(...millis), Math.max(...millis)];
+  return millis.map(at => (last > first ? (at - first) / (last - first) : 1));
+}
+
+/** @param {string[]} times */
+const axis = times => make("div", { className: "axis" }, make("small", {}, clock(times[0])), make("small", {}, clock(times[times.length - 1])));
+
+/** @param {string} title @param {Sample[]} samples @param {"lag_seconds" | "bytes"} key @param {(value: number) => string} words */
+export function chart(title, samples, key, words) {
+  if (samples.length < 2) return make("figure", {}, make("figcaption", {}, `${title}: nothing is recorded yet`));
+  const [times, most] = [samples.map(sample => sample.at), Math.max(...samples.map(sample => sample[key]))];
+  const width = Math.min(2, 70 / samples.length);
+  const bars = places(times).map((place, at) => {
+    const height = (100 * samples[at][key]) / (most || 1);
+    const box = { x: `${place * (100 - width)}%`, y: `${100 - height}%`, width: `${width}%`, height: `${height}%` };
+    return shape("rect", box, shape("title", {}, `${clock(times[at])}: ${words(samples[at][key])}`));
+  });
+  return make("figure", {}, make("figcaption", {}, `${title}, at most ${words(most)}`), shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars), axis(times));
+}
+
+/** The points as dots, the kept ones filled. @param {Point[]} points @param {number} chosen @param {(point: number) => void} choose */
+export function timeLine(points, chosen, choose) {
+  const times = points.map(point => point.taken_at);
+  const dots = places(times).map((place, at) => {
+    const { point, kept_at: kept } = points[at];
+    const dot = shape("circle", { cx: `${3 + 94 * place}%`, cy: 16, r: point === chosen ? 11 : 6, class: kept ? "kept" : "" }, shape("title", {}, clock(times[at])));
+    dot.addEventListener("click", () => choose(point));
+    return dot;
+  });
+  const line = shape("line", { x1: "3%", x2: "97%", y1: 16, y2: 16 });
+  return make("div", {}, shape("svg", { class: "time-line", "aria-hidden": "true" }, line, ...dots), axis(times));
+}
