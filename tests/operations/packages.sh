@@ -91,7 +91,7 @@ says 'Power down' cat "$work/p1/opt/console"
 at p1 landfall vm start web
 goes_on r1
 
-step "the night, as docs/failover.md has it"
+step "the night, as docs/failover-one-vm.md has it"
 printf '#!/bin/sh\ncat >>/opt/notices\n' | install /dev/stdin "$work/r1/etc/landfall/notify"
 at r1 landfall settings set notify_after=2s >/dev/null
 cut_power p1
