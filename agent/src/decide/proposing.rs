@@ -147,6 +147,9 @@ mod tests {
         Drain any            Followed any         RetireCa any        Follow any           HalfEnded any
         Raise owner          TakeOver any         RecordFormats sender
         Measured holder      Notified owner       Amend any           RetainDefinition any
+        Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived holder
+        Site.Protect any     Site.Exempt any      Site.Boot any       Site.Plans any       Site.Unprotected any
+        Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any
     ";
 
     /// The messages of a file of golden bytes.
@@ -240,8 +243,11 @@ mod tests {
         let states = [false, true].map(|sends| state(vm.as_ref().unwrap(), sends));
         let mut seen = std::collections::BTreeSet::new();
         for command in &commands {
-            let shown = format!("{command:?}");
-            let name = shown.split(|c: char| !c.is_alphanumeric()).next().unwrap();
+            let shown = match command {
+                Command::Site(_, change) => format!("Site.{change:?}"),
+                _ => format!("{command:?}"),
+            };
+            let name = shown.split(|c: char| !c.is_alphanumeric() && c != '.').next().unwrap();
             let whose = *whose.get(name).unwrap_or_else(|| panic!("{name} is not in the table"));
             seen.insert(name.to_owned());
             for caller in [PART, ABOUT, OTHER, WITNESS] {

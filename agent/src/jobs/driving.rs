@@ -42,7 +42,11 @@ pub(super) async fn drive_all(parts: &Parts) {
     loop {
         let undriven = async {
             let mut states = parts.node.consensus.watch_state();
-            drop(states.wait_for(|state| state.site.active().any(|(number, _)| !driven.contains(&number))).await);
+            let is_undriven = |(number, _): (u64, &SiteRun)| !driven.contains(&number);
+            if states.wait_for(|state| state.site.active().any(is_undriven)).await.is_err() {
+                // The log has stopped, as after a failed sync. Each further wait would end at once.
+                std::future::pending::<()>().await;
+            }
             parts.node.owning().await;
         };
         tokio::select! {

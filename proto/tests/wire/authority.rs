@@ -59,7 +59,7 @@ const TABLE: &str = "
     Abandon          . . P K A . . . .
     GiveUp           . . P K A . . . .
     Rights           . . P K A . . . .
-    Site             . . P K A . . . .
+    Site             . . P K A O . . .
     AskReady         . . P K A O . . .
     Place            . . P K A O . . .
     Locate           . . P K A O . . .
