@@ -61,7 +61,8 @@ async fn ask(host: &Host, vm: VmId) -> Result<(), Refusal> {
     }
     let shutdown: &[&str] = &["shutdown", &id, "--mode", "agent,acpi"];
     let commands: &[&[&str]] = match field(&information, "State:") {
-        Some("shut off") => return Ok(()),
+        // If a guest powers off while a backup job begins, libvirt stays "in shutdown" for 30 s and refuses to be asked.
+        Some("shut off" | "in shutdown") => return Ok(()),
         // Its guest is dead, and its QEMU is kept for a debugger.
         Some("crashed") => &[&["destroy", &id, "--graceful"]],
         Some("paused") => &[&["resume", &id], shutdown],
