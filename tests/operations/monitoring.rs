@@ -38,6 +38,7 @@ fn promtool_takes_the_metrics_and_all_that_is_shipped_for_them() {
     fs::write(&file, &metrics).unwrap();
     succeeds(Command::new(&promtool).args(["check", "metrics"]).stdin(File::open(&file).unwrap()));
     succeeds(Command::new(&promtool).args(["test", "rules", "tests/operations/alerts.yml"]));
+    let metrics = metrics + &r.first().call(["metrics"]).stdout;
     let [rules, dashboard] = ["alerts.yml", "dashboard.json"]
         .map(|name| fs::read_to_string(format!("packaging/files/usr/share/landfall/{name}")).unwrap());
     for series in
