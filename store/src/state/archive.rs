@@ -231,7 +231,7 @@ impl State {
             Row::Restored(member, at) => self.restored.put(member, at),
             Row::Farewell(vm, cap, row) => self.farewells.put((vm, cap), row),
             Row::Notified(_, notified) => self.notified = notified.into(),
-            Row::Level(_, level) => self.level = level,
+            Row::Level(_, level) => self.level = level.max(Level::FIRST),
             Row::Home(vm, adapters) => self.homes.put(vm, adapters),
             Row::HomeDefinition(_, vm, row) => self.home_definitions.put(vm, *row),
             Row::Mark(member, mark) => self.marks.put(member, mark),
