@@ -8,6 +8,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::message::control::{ControlAnswer, News};
 use landfall_proto::model::{CaLine, Command, External, MemberList, Peer};
 use landfall_proto::seam::Time;
@@ -133,7 +134,7 @@ pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
 
 /// Sends this cluster's list to every peer when it has changed, and hourly. Only the owner does.
 pub async fn keep_fresh(node: Node) {
-    let mut sent: BTreeMap<Fqdn, (Position, Position, Time)> = BTreeMap::new();
+    let mut sent: BTreeMap<Fqdn, ((Position, Position, Level), Time)> = BTreeMap::new();
     let mut silence = Silence::default();
     let mut rhythm = node.rhythm(CHECK_INTERVAL);
     loop {
@@ -144,13 +145,12 @@ pub async fn keep_fresh(node: Node) {
             continue;
         }
         let state = node.state();
-        let (members, cas) = (state.members_changed, state.ca.line.changed);
         sent.retain(|cap, _| state.peers.contains(cap));
         for (cap, peer) in state.peers.iter() {
             let now = node.outside.clock.now();
-            let fresh = sent
-                .get(cap)
-                .is_some_and(|(list, line, at)| (*list, *line) == (members, cas) && now.since(*at) < REFRESH_INTERVAL);
+            // The list is cut to the peer's level, so it is sent again once its answer has shown a higher one.
+            let news = (state.members_changed, state.ca.line.changed, peer.list.level.0);
+            let fresh = sent.get(cap).is_some_and(|(told, at)| *told == news && now.since(*at) < REFRESH_INTERVAL);
             let waited_for = state.waits_for_peer(cap);
             // A list that no longer counts is requested until it arrives, whatever came before.
             let believed = !peer_list::is_old(peer, node.outside.clock.wall());
@@ -160,7 +160,7 @@ pub async fn keep_fresh(node: Node) {
             match tell(&node, peer).await {
                 Ok(()) => {
                     silence.0.remove(cap);
-                    sent.insert(cap.clone(), (members, cas, now));
+                    sent.insert(cap.clone(), (news, now));
                 }
                 Err(refusal) => silence.report(&node, cap, &refusal),
             }
