@@ -8,6 +8,7 @@ use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
 use crate::stage::{LONG, MAIL, clusters, reading, replicated, shows};
+use crate::trap::Trap;
 
 /// A running VM with one disk of 8 MiB, which only the oracle writes.
 pub fn small_vm<'a>(site: &Site, host: &'a Host) -> (Machine<'a>, Oracle) {
@@ -69,23 +70,29 @@ fn points_go_on_through_snapshots_backups_and_a_power_cut_and_tracking_ends_with
     host.virsh(&["destroy", MAIL]);
     replicated(&r, &p);
     shows(p1, "a VM that is off to cost no reading", |shown| reading(shown, "vda") == Some((true, 0)));
-    machine.start();
-    let mut goes_on = |after: &str| {
+    host.virsh(&["start", MAIL]);
+    let goes_on = |oracle: &mut Oracle, after: &str| {
         oracle.write(&machine, "vda");
         oracle.arrives(&r, after);
     };
-    goes_on("a first start");
+    goes_on(&mut oracle, "a first start");
     let read_whole = || p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
     let before = read_whole();
 
-    host.virsh(&["snapshot-create-as", MAIL, "theirs", "--disk-only", "--no-metadata"]);
-    goes_on("an external snapshot");
-    eventually(LONG, "the commit", || host.try_virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]));
-    goes_on("its commit");
+    let snapshot = ["snapshot-create-as", MAIL, "theirs", "--disk-only", "--no-metadata"];
+    for theirs in [&snapshot[..], &["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]] {
+        // At the worst moment: a cycle has looked at the disks, and has not yet begun its job.
+        let looked = Trap::set(host, "--security-info").sprung();
+        oracle.write(&machine, "vda");
+        host.virsh(theirs);
+        drop(looked);
+        oracle.arrives(&r, theirs[0]);
+        goes_on(&mut oracle, theirs[0]);
+    }
     eventually(LONG, "their backup to begin", || machine.try_begin(&Job::of(&["vda"]).mark("theirs")));
     shows(p1, "the other job to be named", |shown| shown["fault"]["code"] == "vm_busy");
     machine.end();
-    goes_on("another program's backup");
+    goes_on(&mut oracle, "another program's backup");
     assert_eq!(read_whole(), before, "the changes were known throughout");
 
     for power_cut in [false, true] {
@@ -100,7 +107,7 @@ fn points_go_on_through_snapshots_backups_and_a_power_cut_and_tracking_ends_with
         host.wait_ready();
         machine.start();
         p1.start();
-        goes_on(if power_cut { "a power cut" } else { "a reboot" });
+        goes_on(&mut oracle, if power_cut { "a power cut" } else { "a reboot" });
         assert_eq!(read_whole()["code"] == "tracking_lost", power_cut);
     }
 

@@ -120,6 +120,18 @@ impl Host {
         })
     }
 
+    /// Refuses if the VM has other disks by now than when it was `seen`.
+    pub(super) async fn confirm_disks(&self, seen: &Domain) -> Result<(), Refusal> {
+        let now = self.domain(&self.virsh.run(ASK, &["dumpxml", &seen.id.to_string()]).await?).await?;
+        if now.disks == seen.disks {
+            return Ok(());
+        }
+        let message = format!("VM {} is busy: its disks were changed at this moment", seen.name);
+        Err(Refusal::new(Class::Failed, "vm_busy", message)
+            .field("vm")
+            .remedy("no action is needed: it is tried again"))
+    }
+
     /// The VM that `xml` describes, with the paths of its disks.
     pub(super) async fn domain(&self, xml: &str) -> Result<Domain, Refusal> {
         let mut domain = Domain::parse(xml)?;

@@ -122,7 +122,7 @@ impl Instants {
                 None => Some(held),
             }
         };
-        let Some(held) = given_up else { return Ok(instant) };
+        let Some((held, _turn)) = given_up else { return Ok(instant) };
         self.end(held, None).await;
         Err(Refusal::new(Class::Failed, "freeze_expired", "all instants were ended while this one began")
             .remedy("no action is needed: it is tried again"))
@@ -167,6 +167,7 @@ impl Instants {
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
+        let running = seen.domain.run.map(|_| seen.domain.clone());
         let (held, mut instant, least) =
             if seen.domain.run.is_some() && (asked.is_none() || !is_off(&seen, &found).await) {
                 let Some(asked) = asked else {
@@ -190,6 +191,13 @@ impl Instants {
                 views.iter_mut().for_each(|view| view.unchanged = unchanged);
                 (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
             };
+        // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
+        if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))
+            && let Err(refusal) = host.confirm_disks(&domain).await
+        {
+            self.end(held, None).await;
+            return Err(refusal);
+        }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
         Ok((held, instant, least))
@@ -262,7 +270,7 @@ impl Instants {
         } else {
             tracing::warn!(vm = %entry.vm, "an instant was not ended in time and ends automatically");
         }
-        if let Some(held) = entry.held {
+        if let Some((held, _turn)) = entry.held {
             self.end(held, None).await;
         }
     }
@@ -271,9 +279,13 @@ impl Instants {
     pub(super) async fn thaw(self: &Arc<Self>, id: FreezeId, marks: Option<(Mark, Option<Mark>)>) -> Thawed {
         let entry = self.open.lock().remove(&id);
         let (this, mut held) = (self.clone(), false);
-        if let Some(Entry { held: Some(ended), timer, .. }) = entry {
+        if let Some(Entry { held: Some((ended, turn)), timer, .. }) = entry {
             timer.iter().for_each(AbortHandle::abort);
-            held = tokio::spawn(async move { this.end(ended, marks).await }).await.unwrap_or(false);
+            let ending = async move {
+                let _turn = turn;
+                this.end(ended, marks).await
+            };
+            held = tokio::spawn(ending).await.unwrap_or(false);
         }
         Thawed { held, stood_still_micros: 0 }
     }
@@ -284,8 +296,8 @@ impl Instants {
         futures_util::future::join_all(ids.into_iter().map(|id| self.thaw(id, None))).await;
     }
 
-    /// The VM's next instant begins only after this.
-    async fn end(&self, (held, _turn): (Held, Turn), marks: Option<(Mark, Option<Mark>)>) -> bool {
+    /// The caller holds the VM's turn, so that its next instant begins only after this.
+    async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
             Held::Running(Running::Job(job)) => job.end(&self.host, marks).await,
             Held::Running(Running::Idle(idle)) => {
