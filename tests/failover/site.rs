@@ -204,8 +204,12 @@ fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
     let asked = || p1.try_cli(["site", "failback", "--yes", "--force"]).unwrap_err().code;
     eventually(LONG, "home to be refused", || asked() == "only_from_away");
     assert_eq!(r1.try_cli(["site", "cancel"]).unwrap_err().code, "not_confirmed");
-    assert_eq!(r1.cli(["site", "cancel", "--yes"])["state"], "cancelled");
-    assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [0; 3]);
+    // The run waits five of its short minutes for a VM, which is about what the slow one takes.
+    let cancelled = r1.call(["site", "cancel", "--yes", "-o", "json"]);
+    let have_stopped = cancelled.code == Some(0) && VMS.map(|(_, pause)| running(&r, pause)) == [0; 3];
+    assert!(have_stopped || (cancelled.code == Some(1) && cancelled.stderr.contains("still_stopping")), "{cancelled}");
+    assert_eq!(r1.cli(["site", "status", "last"])["state"], "cancelled");
+    eventually(LONG, "the VMs to stop", || VMS.map(|(_, pause)| running(&r, pause)) == [0; 3]);
     are_sent(r1, 3);
 }
 

@@ -311,7 +311,7 @@ impl Job<'_> {
             |row: &RunVm| self.state.vm(row.vm).promotion.filter(|one| Some(one.id) == row.progress.failover);
         let is_going = |row: &RunVm| {
             let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
-            row.progress.step != RunStep::Cancelled || (stops && !self.has_passed(row.progress.since, ORDER_MINUTES))
+            row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
         };
         if !self.run.taking_part().any(is_going) {
             return vec![Order::End];
@@ -320,6 +320,11 @@ impl Job<'_> {
             let cancelled = Progress { fault: None, ..self.at(row, RunStep::Cancelled) };
             let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
             match promotion(row) {
+                _ if row.progress.step == RunStep::Cancelled => {
+                    let fault = Some(failure("still_stopping", "it has not stopped yet", see_status(row)));
+                    let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
+                    advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
+                }
                 Some(one) if one.state == PromotionState::Running => {
                     advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)
                 }
@@ -330,7 +335,7 @@ impl Job<'_> {
                 _ => advance(row, cancelled, None),
             }
         };
-        self.run.taking_part().filter(|row| row.progress.step != RunStep::Cancelled).filter_map(take_back).collect()
+        self.run.taking_part().filter(|row| is_going(row)).filter_map(take_back).collect()
     }
 }
 
