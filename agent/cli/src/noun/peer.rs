@@ -129,11 +129,11 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
         if authorize { ("/v1/peers/invite/authorized", " --authorize") } else { ("/v1/peers/invite", "") };
     let answer = session.ask(Method::POST, path, Some(&request), None, "creating a code").await?;
     session.print::<PeerInvited>(&answer)?;
-    let expires_at = answer.shape::<PeerInvited>()?.expires_at;
+    let PeerInvited { expires_at, code, .. } = answer.shape()?;
     session.console().hint(&format!(
         "The code is valid for one cluster until {expires_at}. Run there: `landfall peer accept CODE{flag}`"
     ));
-    let code = invitation::from_text(Purpose::Pair, &answer.shape::<PeerInvited>()?.code);
+    let code = invitation::from_text(Purpose::Pair, &code);
     if code.is_ok_and(|code| !code.outside.0.is_empty()) {
         session.console().hint("It names outside addresses, so every node of the other site needs version 0.2.0.");
     }
