@@ -1,7 +1,7 @@
 //! A site of libvirt VMs: drilled on two nodes, lost, brought up, and home again as it was.
 //!
-//! `LANDFALL_DEBIAN` names a folder with Debian's cloud image as `debian.qcow2`, with a guest agent and the address
-//! 192.168.10.5 installed. That guest then takes the place of the first one.
+//! `LANDFALL_DEBIAN` names a folder with Debian's cloud image and a guest agent as `debian.qcow2`, and a `seed.iso` that
+//! gives it the address 192.168.10.5. That guest then takes the place of the first one.
 
 use std::fs;
 use std::path::Path;
@@ -74,10 +74,16 @@ fn dns<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
         );
         return machine;
     };
-    let disk = machine.folder.join("vda.qcow2");
-    fs::copy(Path::new(&debian).join("debian.qcow2"), &disk).unwrap();
-    let described =
-        xml("dns", &[Disk::of("vda", &disk)], &format!("{devices}<serial type='pty'/>")).replace(">64<", ">512<");
+    let [disk, seed] = [("debian.qcow2", "vda.qcow2"), ("seed.iso", "seed.iso")].map(|(given, own)| {
+        fs::copy(Path::new(&debian).join(given), machine.folder.join(own)).unwrap();
+        machine.folder.join(own)
+    });
+    let devices = format!(
+        "{devices}<serial type='pty'/><controller type='scsi' model='virtio-scsi'/><disk type='file' device='cdrom'>\
+         <source file='{}'/><target dev='sda' bus='scsi'/></disk>",
+        path(&seed)
+    );
+    let described = xml("dns", &[Disk::of("vda", &disk)], &devices).replace(">64<", ">512<");
     host.virsh(&["define", path(&machine.file("domain.xml", &described))]);
     host.virsh(&["start", "dns"]);
     machine
@@ -145,7 +151,7 @@ fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot(
         forgets_after(100_000);
     }
 
-    let minute = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add(4).div_ceil(60);
+    let minute = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add(10).div_ceil(60);
     typed(
         r1,
         &format!("settings set time_zone=UTC recovery_target=10m drill={:02}:{:02}", minute / 60 % 24, minute % 60),
