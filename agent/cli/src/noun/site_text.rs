@@ -140,8 +140,9 @@ fn of_peer(peer: &SitePeer) -> Facts {
         |run: &RunStatus| format!("{} {} of {}: {}", word(&run.goal), or_dash(run.id), run.begun_at, word(&run.state));
     // One in which nothing failed may still have proven nothing.
     let drill = |drill: &RunStatus| {
-        let count = |result| drill.vms.iter().filter(|vm| vm.result == result).count();
-        format!("{}; {} booted, {} unproven", run(drill), count(RunResult::Booted), count(RunResult::Unproven))
+        let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
+            .map(|result| drill.vms.iter().filter(|vm| vm.result == result).count());
+        format!("{}; {booted} booted, {unproven} unproven, {failed} failed", run(drill))
     };
     let is_other = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
     Facts::default()
@@ -159,11 +160,14 @@ fn of_peer(peer: &SitePeer) -> Facts {
 impl ToText for SiteStatus {
     fn text(&self, style: &Style) -> String {
         let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", rule(protection)));
+        // At a site that only keeps replicas, "no rule" would read as if those were not protected.
+        let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
+        let without = match has_own {
+            true => "no rule; `landfall site protect` replicates every VM",
+            false => "this site has no VMs of its own",
+        };
         let own = Facts::default()
-            .fact(
-                "protection",
-                protection.unwrap_or_else(|| "no rule; `landfall site protect` replicates every VM".to_owned()),
-            )
+            .fact("protection", protection.unwrap_or_else(|| without.to_owned()))
             .each("no replica", self.unprotected.iter().map(why_unprotected));
         let peers = self.peers.iter().map(|peer| {
             let open = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
