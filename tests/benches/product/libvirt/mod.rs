@@ -4,6 +4,7 @@ pub mod backup;
 pub mod cycles;
 mod disks;
 pub mod interval;
+pub mod night;
 mod processor;
 mod sites;
 pub mod sizes;
