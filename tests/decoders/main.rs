@@ -11,7 +11,6 @@ mod targets;
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use landfall_kit::rounds;
 use rand::{Rng, SeedableRng};
@@ -48,8 +47,7 @@ fn samples_and_what_once_ended_a_decoder_are_borne() {
 
 #[test]
 fn mutations_of_samples_are_borne() {
-    let seed = std::env::var("LANDFALL_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(now);
-    println!("LANDFALL_SEED={seed}");
+    let seed = landfall_kit::seed();
     let count = rounds(4_000, INPUTS_LONG / TARGETS.len() as u64);
     for target in TARGETS {
         let samples = samples::of(target.0);
@@ -63,11 +61,6 @@ fn mutations_of_samples_are_borne() {
         }
         println!("{}: {} samples, {count} mutations", target.0, samples.len());
     }
-}
-
-/// Another seed each time.
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64
 }
 
 /// Changes `bytes` in one way.

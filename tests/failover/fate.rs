@@ -14,13 +14,7 @@ pub struct Fate {
 
 impl Fate {
     pub fn seeded() -> Self {
-        let seed = std::env::var("LANDFALL_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| {
-            std::time::SystemTime::now()
-                .duration_since(std::time::UNIX_EPOCH)
-                .map_or(1, |since| since.as_millis() as u64)
-        });
-        println!("LANDFALL_SEED={seed}");
-        Self { random: StdRng::seed_from_u64(seed), kills: 0 }
+        Self { random: StdRng::seed_from_u64(landfall_kit::seed()), kills: 0 }
     }
 
     /// Kills an agent or two within the next moments, and starts them again.

@@ -317,7 +317,7 @@ impl History<'_> {
 #[test]
 fn after_any_history_the_next_point_equals_the_disks() {
     let Some(site) = site("after any history the next point equals the disks", &["p1", "r1"]) else { return };
-    let seed = std::env::var("LANDFALL_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let seed = landfall_kit::seed();
     let (machine, (r, p)) = (Machine::at(&site, &site.hosts()[0], MAIL), clusters(&site));
     let mut history = History { machine, random: SeededRandom::new(seed), files: 0, detached: None, aside: None };
     history.define(&[("vda".to_owned(), history.machine.image("vda", "4M"))].into()).unwrap();

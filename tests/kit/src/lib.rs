@@ -28,5 +28,5 @@ pub mod table;
 pub mod volume;
 pub mod wgl;
 
-pub use rounds::rounds;
+pub use rounds::{rounds, seed};
 pub use skip::say_skipped;

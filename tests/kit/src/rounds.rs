@@ -1,8 +1,19 @@
-//! How often a test repeats itself.
+//! How often a test repeats itself, and with which seed.
+
+use std::time::UNIX_EPOCH;
 
 /// `short` rounds, or `long` in the long form: `LANDFALL_LONG=1`, or a share of it such as 0.01, which is one round at least.
 pub fn rounds(short: u64, long: u64) -> u64 {
     std::env::var("LANDFALL_LONG").map_or(short, |share| part(long, &share))
+}
+
+/// The seed of a test, which it prints: `LANDFALL_SEED`, or else 1, and in the long form another one each time.
+pub fn seed() -> u64 {
+    let given = std::env::var("LANDFALL_SEED").ok().map(|seed| seed.parse().expect("a number in LANDFALL_SEED"));
+    let fresh = std::env::var_os("LANDFALL_LONG").and_then(|_| UNIX_EPOCH.elapsed().ok());
+    let seed = given.or(fresh.map(|since| since.as_millis() as u64)).unwrap_or(1);
+    println!("LANDFALL_SEED={seed}");
+    seed
 }
 
 fn part(long: u64, share: &str) -> u64 {
