@@ -48,8 +48,9 @@ fn a_replica_server_that_moves_is_found_by_its_primary() {
     move_to(r1, "127.0.0.7");
     lists(r1, r1, &at(r1, "127.0.0.7"));
     goes_on(r1, WORK);
-    let peers = p1.cli(["peer", "list"]);
-    assert_eq!(peers[0]["members"][0]["address"], at(r1, "127.0.0.7").as_str(), "{peers}");
+    eventually(LONG, "the primary to list the new address", || {
+        p1.cli(["peer", "list"])[0]["members"][0]["address"] == at(r1, "127.0.0.7").as_str()
+    });
 
     // Both sites move at the same time: neither can call the other.
     for (node, ip) in [(p1, "127.0.0.8"), (r1, "127.0.0.9")] {
@@ -62,6 +63,7 @@ fn a_replica_server_that_moves_is_found_by_its_primary() {
         node.start();
         node.wait_ready();
     }
+    lists(p1, p1, &at(p1, "127.0.0.8"));
     lists(r1, r1, &at(r1, "127.0.0.9"));
     let connect = |cap: &str, address: &str| p1.try_cli(["peer", "connect", cap, address]);
     assert_eq!(connect(P_CAP, &at(r1, "127.0.0.9")).unwrap_err().exit, 4, "it is no peer of itself");
