@@ -22,6 +22,9 @@ fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
         return landfall_kit::say_skipped(test, "it needs mke2fs");
     }
     eventually(LONG, "a first point", || p1.try_cli(["vm", "enable", "mail", "--to", R_CAP, "--wait"]));
+    // Three points a second would pile up behind the one that is read.
+    p1.cli(["vm", "pause", "mail"]);
+    eventually(LONG, "the pause", || p1.cli(["vm", "show", "mail"])["activity"] == "paused");
     let ask = |words: &[&str]| r1.call_within(5 * LONG, [&["point", "files", "mail"], words].concat());
 
     let without_root = ask(&["/mail"]).stderr;
@@ -35,7 +38,8 @@ fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
     let copy = ["/mail/a \"b\" | c", back.to_str().unwrap(), "--file-system", "/dev/sda"];
     let copied = ask(&copy);
     assert_eq!(fs::read_to_string(back.join("a \"b\" | c")).ok().as_deref(), Some("hello\n"), "{copied}");
-    assert!(ask(&copy).stderr.contains("file_exists"));
+    let again = ask(&copy);
+    assert!(again.stderr.contains("file_exists"), "{again}");
     let folder = ask(&["/mail", copy[1], "--file-system", "/dev/sda"]);
     assert!(back.join("mail.tar").is_file(), "{folder}");
     assert_eq!(r1.call(["point", "verify", "mail"]).code, Some(0));

@@ -78,18 +78,13 @@ fn a_lost_primary_goes_on_at_the_replica_and_can_be_taken_back_until_it_is_final
     goes_on(r1);
     twice(r1);
 
-    // For good, from an older point.
-    let older = points(r1).unwrap()[0];
+    // For good, from an older point. The pause keeps new points from pushing it out.
+    p1.cli(["vm", "pause", WORK]);
+    eventually(LONG, "the pause", || p1.cli(["vm", "show", WORK])["activity"] == "paused");
+    let older = points(r1).unwrap().into_iter().nth_back(1).unwrap();
     let point = older.to_string();
-    match failover(r1, &["unplanned", WORK, "--yes", "--force", "--point", &point, "--timeout", "50s"]) {
-        Ok(_) => {}
-        // Retention was faster than the command: from what is oldest now.
-        Err(failure) => {
-            assert_eq!(failure.code, "not_found", "{failure}");
-            let point = points(r1).unwrap().last().unwrap().to_string();
-            failover(r1, &["unplanned", WORK, "--yes", "--force", "--point", &point, "--timeout", "50s"]).unwrap();
-        }
-    }
+    let begun = failover(r1, &["unplanned", WORK, "--yes", "--force", "--point", &point, "--timeout", "50s"]).unwrap();
+    assert_eq!(begun["point"], older);
     unchanged(r1, &["complete", WORK, "--dry-run"]);
     failover(r1, &["complete", WORK]).unwrap();
     at_step(r1, "completed");
