@@ -147,7 +147,12 @@ impl VmSide {
 
     /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
     pub async fn until_reported(&self, vm: VmId, on: bool) {
-        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
+        self.until_shown(vm, |report| (report.state == VmState::Running) == on).await;
+    }
+
+    /// The same for anything else that its report shows.
+    pub async fn until_shown(&self, vm: VmId, is_so: impl Fn(&VmReport) -> bool) {
+        let shows = |report: &VmReport| report.vm.id == vm && is_so(report);
         let mut reports = self.watch();
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
     }
