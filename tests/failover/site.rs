@@ -97,7 +97,8 @@ fn findings(node: &Node) -> String {
 
 #[test]
 fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
-    let (r, p) = sites(&["r1", "r2"], "minute_ms = 1000\nday_ms = 8000");
+    // A fault may last for one of these minutes, and a cycle that a shutdown has cut is retried only after seconds.
+    let (r, p) = sites(&["r1", "r2"], "minute_ms = 5000\nday_ms = 8000");
     let (r1, p1) = (r.first(), p.first());
     let folders = protected(&r, &p, &[]);
     let originals = folders.each_ref().map(|folder| description(folder));
