@@ -1,13 +1,13 @@
 //! An instant of all disks: a backup job that QEMU serves while the guest writes on.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use landfall_kit::process::eventually;
 
 use crate::events::Events;
 use crate::job::{Job, Reader};
-use crate::machine::{Machine, path};
+use crate::machine::{Disk, Machine, path};
 use crate::site;
 
 #[test]
@@ -69,4 +69,34 @@ fn a_scratch_file_that_fills_up_tells_and_then_fails_the_guests_write() {
     assert!(machine.failed_writes() > before, "the old data has no room");
     machine.end();
     machine.write("vda", 2, "4M 16M");
+}
+
+/// libvirt has one thread for the events of all VMs. For each panic it waits 30 s for the job, and then drops the panic.
+#[test]
+fn a_guest_that_panics_during_a_job_is_only_paused_and_holds_up_the_others() {
+    let test = "a guest that panics during a job is only paused, and holds up the others";
+    let Some(site) = (landfall_kit::rounds(0, 1) > 0).then(|| site(test, &["h1"])).flatten() else { return };
+    let host = &site.hosts()[0];
+    let (machine, other) = (Machine::at(&site, host, "panics"), Machine::running(&site, host, "other", &["vda"]));
+    machine.define(&[Disk::of("vda", &machine.image("vda", "2M"))], "<panic model='isa'/>");
+    host.virsh(&["start", "panics"]);
+    let panic = || host.virsh(&["qemu-monitor-command", "panics", "--hmp", "o /b 0x505 1"]);
+    let says = |question: &[&str], words: &str| {
+        eventually(Duration::from_secs(120), words, || {
+            let found = host.virsh(question);
+            if found.contains(words) { Ok(()) } else { Err(found) }
+        });
+    };
+    [&machine, &other].iter().for_each(|one| one.begin(&Job::of(&["vda"])));
+    let began = Instant::now();
+    panic();
+    panic();
+    host.virsh(&["domjobabort", "other"]);
+    says(&["domjobinfo", "other"], "None");
+    assert!(began.elapsed() >= Duration::from_secs(59), "{:?}", began.elapsed());
+    machine.end();
+    says(&["domstate", "panics", "--reason"], "paused (unknown)");
+    // Without a job, `on_crash` has its effect.
+    panic();
+    says(&["domstate", "panics", "--reason"], "shut off (crashed)");
 }

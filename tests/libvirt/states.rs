@@ -27,20 +27,17 @@ const fn works(vm: &'static str, enter: &'static str, state: &'static str) -> Ro
     Row { vm, enter, state, refused: None, away: true }
 }
 
+/// One panic at a time, and between two jobs: each one that meets a job holds up the events of all VMs for 30 s.
+const PANIC: &str = "virsh domjobinfo $0 | grep None; virsh qemu-monitor-command $0 --hmp 'o /b 0x505 1'; \
+                     timeout 40 sh -c 'until virsh domstate $0 | grep crashed; do sleep 0.2; done' $0";
+
 const TABLE: [Row; 9] = [
     works("paused", "virsh suspend $0", "paused (user)"),
     works("restored", "virsh suspend $0; virsh managedsave $0; virsh start $0", "paused (migrating)"),
     works("asleep", "virsh qemu-monitor-command $0 --hmp 'o /h 0x604 0x2400'", "pmsuspended"),
     works("off", "virsh destroy $0", "shut off (destroyed)"),
     works("killed", "kill -9 $(cat /run/libvirt/qemu/$0.pid)", "shut off (crashed)"),
-    Row {
-        away: false,
-        ..works(
-            "panicked",
-            "virsh qemu-monitor-command $0 --hmp 'o /b 0x505 1'; virsh domstate $0 | grep crashed",
-            "crashed",
-        )
-    },
+    Row { away: false, ..works("panicked", PANIC, "crashed") },
     Row { refused: Some("vm_saved"), ..works("saved", "virsh managedsave $0", "shut off (saved)") },
     Row { refused: Some("vm_transient"), away: false, ..works("transient", "virsh undefine $0", "running") },
     Row {
