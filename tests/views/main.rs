@@ -74,6 +74,19 @@ async fn enabled(agent: &Agent, request: &VmEnable) {
     }
 }
 
+/// Waits until `reason` is the first reason for the VM's health.
+async fn says(agent: &Agent, reason: &str) {
+    let begun = Instant::now();
+    loop {
+        let reasons = agent.vm_show(tracked::vm().id.into()).await.unwrap().status.health_reasons;
+        if reasons.first().is_some_and(|first| first == reason) {
+            return;
+        }
+        assert!(begun.elapsed() < DEADLINE, "{reasons:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// How often sending has failed.
 async fn failures(agent: &Agent) -> Option<u64> {
     let shown = agent.vm_show(tracked::vm().id.into()).await.unwrap();
@@ -96,10 +109,13 @@ async fn story(folder: &Path) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
-    // The guest writes while its disk is copied.
+    // The guest writes while its disk is copied. Another program holds the copy up, which is said.
     hypervisor.write_during_next_instant(5 << 20, 77);
     let enable: VmEnable = serde_json::from_value(json!({ "to": "r.test", "frequency_seconds": 30 })).unwrap();
+    hypervisor.be_busy(1, u32::MAX);
     enabled(&p, &enable).await;
+    says(&p, "the VM is being migrated").await;
+    hypervisor.be_busy(0, 0);
     replicated(&r, hypervisor.root(), "the first copy").await;
     assert!(hypervisor.asked().iter().any(|asked| asked.known), "the last instant brings what was written meanwhile");
 
@@ -114,7 +130,7 @@ async fn story(folder: &Path) {
 
     // Somebody else works on the VM: nothing has failed, and the next point comes once it is free.
     let failed = failures(&p).await;
-    hypervisor.be_busy(1);
+    hypervisor.be_busy(0, 1);
     hypervisor.write(9 << 20, 4);
     replicated(&r, hypervisor.root(), "after a busy time").await;
     assert_eq!(failures(&p).await, failed);

@@ -44,7 +44,8 @@ struct Guest {
     held: BTreeMap<u64, (QemuNbd, String)>,
     marks: BTreeMap<Mark, String>,
     asked: Vec<Wanted>,
-    busy: u32,
+    /// How many instants are still granted, and how many after them are refused.
+    busy: (u32, u32),
     write_next: Option<(usize, u8)>,
 }
 
@@ -131,9 +132,9 @@ impl Tracked {
         self.guest().write_next = Some((at, byte));
     }
 
-    /// The next `times` instants are refused.
-    pub fn be_busy(&self, times: u32) {
-        self.guest().busy = times;
+    /// The next `after` instants are granted, and `times` are then refused.
+    pub fn be_busy(&self, after: u32, times: u32) {
+        self.guest().busy = (after, times);
     }
 
     /// No mark is known any more.
@@ -224,8 +225,10 @@ impl VmService for Tracked {
     async fn instant(&self, _: VmId, _: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let images = self.list().await?.remove(0).images;
         let mut guest = self.guest();
-        if guest.busy > 0 {
-            guest.busy -= 1;
+        if guest.busy.0 > 0 {
+            guest.busy.0 -= 1;
+        } else if guest.busy.1 > 0 {
+            guest.busy.1 -= 1;
             return Err(Refusal::new(Class::Refused, "vm_busy", "the VM is being migrated"));
         }
         if !guest.held.is_empty() {

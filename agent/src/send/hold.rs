@@ -9,6 +9,7 @@ use landfall_proto::seam::Time;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
+use super::busy::Patience;
 use super::{Sender, SenderState};
 use crate::decide::cycle::Cycle;
 use crate::decide::resync::{self, Indexes};
@@ -54,9 +55,9 @@ pub(super) fn is_busy(trouble: &Trouble) -> bool {
 
 impl Sender {
     /// For how long a VM that cannot be read is no failure.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn patience(&self) -> Patience {
         let least = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { PATIENCE_LEAST };
-        (self.interval() * PATIENCE).max(least)
+        Patience { figures: self.figures.clone(), quiet: (self.interval() * PATIENCE).max(least) }
     }
 
     /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and

@@ -13,6 +13,7 @@ pub mod unfollowed;
 
 mod application;
 mod borrow;
+mod busy;
 pub mod capture;
 mod check;
 mod clock;
@@ -228,9 +229,9 @@ impl Sender {
                 Trouble::NotHere => line.at = None,
                 _ => {}
             }
-            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.patience() {
+            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.patience().quiet {
                 self.activity(Activity::Waiting);
-                sleep(slices::BUSY_PAUSE).await;
+                sleep(busy::PAUSE).await;
                 continue;
             }
             let held = hold::is_held(&trouble);

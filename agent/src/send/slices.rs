@@ -12,7 +12,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::node::Node;
+use crate::send::busy::Patience;
 use crate::send::capture::image_of;
 use landfall_replica::image::{Export, FileStamp, Image, Readable, Run, Source};
 use landfall_vm::instant::View;
@@ -32,9 +33,6 @@ const READ_FOR: Duration = Duration::from_secs(8);
 const BETWEEN: Duration = Duration::from_millis(300);
 /// How often a read is tried, each time in a new instant.
 const TRIES: u32 = 4;
-/// The pause between requests for a busy VM, and their number: together an hour.
-pub(super) const BUSY_PAUSE: Duration = Duration::from_secs(2);
-pub(super) const BUSY_TRIES: u32 = 1800;
 /// A read that takes this long has waited for the disk, and so would a write of the guest.
 const SLOW_READ: Duration = Duration::from_millis(10);
 
@@ -72,21 +70,22 @@ pub(super) struct Instants {
     pub states: watch::Receiver<Arc<State>>,
     pub vm: VmId,
     pub disk: DiskSpec,
+    pub patience: Patience,
     /// Whether the guest gets its disk for as long as each slow read has taken.
     pub shares: bool,
 }
 
 impl Origin {
     /// Where `disk` of a VM of this node is read.
-    pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec) -> Result<Self, Refusal> {
+    pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec, patience: Patience) -> Result<Self, Refusal> {
         let image = image_of(&report.images, disk)?;
         if !node.vms.abilities().await?.reads_by_instants {
             return Ok(Self::Image(image.clone()));
         }
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
         let (runtime, states) = (Handle::current(), node.consensus.watch_state());
-        let instants = Instants { service, clock, runtime, states, vm: report.vm.id, disk: disk.clone(), shares: true };
-        Ok(Self::Instants(instants))
+        let (vm, disk) = (report.vm.id, disk.clone());
+        Ok(Self::Instants(Instants { service, clock, runtime, states, vm, disk, patience, shares: true }))
     }
 
     /// The same without pauses for the guest.
@@ -206,21 +205,14 @@ impl Slices {
     }
 
     fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, runtime, states, vm, disk, .. } = &self.instants;
-        let mut tries = 0;
-        let (standstill, instant) = loop {
+        let Instants { service, clock, runtime, states, vm, disk, patience, .. } = &self.instants;
+        let (standstill, instant) = runtime.block_on(patience.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
                 return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
             }
-            match runtime.block_on(Standstill::slice(service, *vm)) {
-                Err(refusal) if Code::of(&refusal) == Some(Code::VmBusy) && tries < BUSY_TRIES => {
-                    tries += 1;
-                    self.pause(BUSY_PAUSE);
-                }
-                begun => break begun?,
-            }
-        };
+            Standstill::slice(service, *vm).await
+        }))?;
         match open_at(&instant.frozen.images, &instant.views, disk) {
             Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR) }),
             Err(refusal) => {

@@ -9,15 +9,14 @@ use landfall_proto::message::control::Compared;
 use landfall_proto::message::data::{Extent, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
-use landfall_proto::{Class, Code, Refusal};
-use tokio::time::sleep;
+use landfall_proto::{Class, Refusal};
 
 use super::capture::{Base, SenderFolder, Subject, capture, lost_index};
 use super::check::{Cursor, Slice};
 use super::extent_range;
 use super::progress::Progress;
 use super::session::{Session, Trouble};
-use super::slices::{BUSY_PAUSE, BUSY_TRIES, Origin, open_at};
+use super::slices::{Origin, open_at};
 use super::{Sender, SenderState};
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -209,15 +208,9 @@ impl Sender {
 
     /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
     async fn begin(&self, asked: Asked, patient: bool) -> Result<(Standstill, Instant), Refusal> {
-        let mut tries = if patient { BUSY_TRIES } else { 1 };
-        loop {
-            let begun = Standstill::begin(self.node.vms.service()?, self.primary.vm.id, &self.primary.vm.disks, asked);
-            tries -= 1;
-            match begun.await {
-                Err(refusal) if tries > 0 && Code::of(&refusal) == Some(Code::VmBusy) => sleep(BUSY_PAUSE).await,
-                begun => return begun,
-            }
-        }
+        let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
+        let begin = || Standstill::begin(service, vm.id, &vm.disks, asked);
+        if patient { self.patience().until_free(begin).await } else { begin().await }
     }
 
     /// What this cycle reads for the weekly check. A failover never waits for that.
@@ -272,7 +265,7 @@ impl Sender {
         let report = self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)?;
         let progress = Arc::new(Progress::of(self, to_read.iter().map(|disk| disk.bytes).sum()));
         for disk in to_read {
-            let origin = Origin::of(&self.node, &report, disk).await?.at_full_speed();
+            let origin = Origin::of(&self.node, &report, disk, self.patience()).await?.at_full_speed();
             let root = roots.iter().find(|(target, _)| *target == disk.target).map(|(_, root)| *root);
             let root = root.ok_or_else(|| lost_index(&disk.target))?;
             let (sender_folder, clock, spec) =
