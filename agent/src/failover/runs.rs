@@ -25,7 +25,7 @@ use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
 use landfall_vm::libvirt::replicas::launching::is_libvirt;
-use landfall_vm::service::{Registration, Run, RunImage, Terms, VmRole, VmService, VmState};
+use landfall_vm::service::{Registration, Run, RunImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
@@ -226,8 +226,6 @@ impl Failover {
             // A report of before the start would raise the alarm that the VM has stopped.
             self.node.vms.until_reported(run.vm(), true).await;
         }
-        // A VM that stays off is reversed at once. If it were still reported as a replica then, it would be unregistered.
-        self.node.vms.until_shown(run.vm(), |report| report.role != VmRole::Replica).await;
         Ok(())
     }
 

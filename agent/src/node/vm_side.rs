@@ -147,12 +147,7 @@ impl VmSide {
 
     /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
     pub async fn until_reported(&self, vm: VmId, on: bool) {
-        self.until_shown(vm, |report| (report.state == VmState::Running) == on).await;
-    }
-
-    /// The same for anything else that its report shows.
-    pub async fn until_shown(&self, vm: VmId, is_so: impl Fn(&VmReport) -> bool) {
-        let shows = |report: &VmReport| report.vm.id == vm && is_so(report);
+        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
         let mut reports = self.watch();
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| reported.vms.iter().any(shows))).await;
     }

@@ -15,7 +15,7 @@ use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 use landfall_api::events::Happening;
 use landfall_replica::folder;
-use landfall_vm::service::{Registration, VmRole};
+use landfall_vm::service::{Registration, VmRole, VmService};
 
 /// How often registrations are checked although no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -96,12 +96,11 @@ impl Replicas {
         self.close_others(state, &due).await;
         let registered = Arc::clone(&self.node.registered.borrow());
         self.let_go.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
-        for vm in replicas {
-            let mine = state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == self.node.me);
-            let goes = !mine && self.node.consensus.status().leader.is_some() && self.let_go.lock().insert(vm);
-            if goes && !self.unregister(service.as_ref(), vm).await {
-                self.let_go.lock().remove(&vm);
-            }
+        let is_mine = |vm: &VmId| state.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);
+        let going: BTreeSet<VmId> =
+            replicas.into_iter().filter(|vm| !is_mine(vm) && !self.let_go.lock().contains(vm)).collect();
+        if !going.is_empty() && self.node.consensus.status().leader.is_some() {
+            self.unregister_all(service.as_ref(), &going).await;
         }
         for vm in registered.keys().filter(|vm| due(vm)) {
             if state.replicas.get(vm).is_none_or(|replica| replica.receiver() != self.node.me) {
@@ -125,7 +124,7 @@ impl Replicas {
         }
     }
 
-    async fn register(&self, service: &dyn landfall_vm::service::VmService, replica: &Replica) -> Result<(), Refusal> {
+    async fn register(&self, service: &dyn VmService, replica: &Replica) -> Result<(), Refusal> {
         let folder = self.folder(&replica.storage, replica.vm.id)?;
         let (made, acknowledged) = (folder.clone(), self.has_acknowledged(replica));
         let there = blocking(move || match acknowledged {
@@ -148,8 +147,19 @@ impl Replicas {
         Ok(())
     }
 
+    /// Unregisters those of `going` that are still replicas. The service is asked, because its last report may be older
+    /// than a failover and its reversal.
+    async fn unregister_all(&self, service: &dyn VmService, going: &BTreeSet<VmId>) {
+        let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else { return };
+        for report in listed.iter().filter(|report| report.role == VmRole::Replica && going.contains(&report.vm.id)) {
+            if self.unregister(service, report.vm.id).await {
+                self.let_go.lock().insert(report.vm.id);
+            }
+        }
+    }
+
     /// Whether the VM service has forgotten the replica.
-    async fn unregister(&self, service: &dyn landfall_vm::service::VmService, vm: VmId) -> bool {
+    async fn unregister(&self, service: &dyn VmService, vm: VmId) -> bool {
         match timeout(REGISTER_DEADLINE, service.unregister(vm)).await {
             Ok(Ok(())) => {
                 let message =
