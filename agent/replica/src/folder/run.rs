@@ -134,6 +134,15 @@ pub struct RunFolder {
     layout: Layout,
 }
 
+/// Retention has merged a point between its choice and the beginning of its run.
+fn merged(sequence: u64, test: bool) -> Refusal {
+    let undo = if test { "test VM --stop" } else { "cancel VM" };
+    let message = format!("point {sequence} is gone: a point can be merged just after it was chosen");
+    Refusal::new(Class::NotFound, "not_found", message)
+        .field("point")
+        .remedy(format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`"))
+}
+
 impl ReplicaStore {
     /// Begins a run over a listed point, or finds the one that was begun: from here on the point stays, also over a
     /// restart. Refused where the point does not have that content.
@@ -143,7 +152,7 @@ impl ReplicaStore {
         let again = self.manifest.newest().filter(again);
         let sequence = match self.manifest.point(point.sequence) {
             Some(listed) => listed.sequence,
-            None => again.map_or(point.sequence, |newest| newest.sequence),
+            None => again.ok_or_else(|| merged(point.sequence, test))?.sequence,
         };
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {

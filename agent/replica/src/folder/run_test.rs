@@ -109,7 +109,8 @@ fn what_a_crash_left_is_made_anew_and_another_content_is_refused() {
     let point = name(&store, 1);
     let other = PointName { root: landfall_proto::id::Root([1; 32]), ..point };
     assert_eq!(store.begin_run(RUN, other, false).unwrap_err().code, "other_content");
-    assert_eq!(store.begin_run(RUN, PointName { sequence: 9, ..point }, false).unwrap_err().code, "not_found");
+    let gone = store.begin_run(RUN, PointName { sequence: 9, ..point }, false).unwrap_err();
+    assert!(gone.code == "not_found" && gone.remedy.unwrap().contains("`landfall failover cancel VM`"));
     // Ended by its receiver, as a crash would end it.
     let run = store.begin_run(RUN, point, false).unwrap();
     let ended = || Err(landfall_proto::Refusal::new(landfall_proto::Class::Failed, "ended", "ended"));
