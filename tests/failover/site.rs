@@ -62,6 +62,8 @@ fn protected(r: &Cluster, p: &Cluster, wrapper: &[&str]) -> [PathBuf; 3] {
     let folders = VMS.map(|vm| make(p.first(), vm, if vm == VMS[0] { wrapper } else { &[] }));
     eventually(LONG, "the guests", || VMS.iter().all(|(_, pause)| running(p, pause) == 1));
     until(p.first(), &["site", "status"], "three VMs", |site| all(&site["unprotected"], 3, |vm| vm["fault"].is_null()));
+    let [home, away] = [p, r].map(|site| site.first().call(["site", "status"]).stdout);
+    assert!(home.contains("`landfall site protect`") && away.contains("lists no VMs of its own"), "{home}{away}");
     let done = p.first().cli(["site", "protect", "--frequency", "30"]);
     assert!(all(&done["enabled"], 3, |_| true), "{done}");
     p.first().cli(["vm", "set", "dns", "--order", "1"]);

@@ -164,7 +164,7 @@ impl ToText for SiteStatus {
         let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
         let without = match has_own {
             true => "no rule; `landfall site protect` replicates every VM",
-            false => "this site has no VMs of its own",
+            false => "no rule; this site lists no VMs of its own",
         };
         let own = Facts::default()
             .fact("protection", protection.unwrap_or_else(|| without.to_owned()))
