@@ -50,6 +50,12 @@ fn founded(site: &str) -> State {
     state
 }
 
+/// A site that has cancelled the failover of a VM, which has not stopped yet.
+pub(in crate::decide) fn cancelled_failover() -> (State, VmId) {
+    let [_, away] = Sites::new().given(1, Action::Unplanned).unwrap().given(1, Action::Cancel).unwrap().states;
+    (away, VM)
+}
+
 /// Two paired sites, and one VM that the first replicates to the second.
 #[derive(Clone)]
 struct Sites {

@@ -1,6 +1,7 @@
 use landfall_proto::model::{Boot, PromotionId, RunOptions};
 
 use super::*;
+use crate::decide::next_step::tests::cancelled_failover;
 
 const MINUTE: u64 = 60_000;
 
@@ -100,4 +101,18 @@ fn a_drill_that_is_kept_ends_after_a_day() {
     run.options.keep = true;
     let at = |minutes| orders(&State::default(), &run, &Other::Missing, &GuestSigns::Unknown, minutes);
     assert_eq!((at(24 * 60 - 1), at(24 * 60)), (vec![], vec![Order::End]));
+}
+
+#[test]
+fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
+    let (state, vm) = cancelled_failover();
+    let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
+    (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).promotion.map(|promotion| promotion.id));
+    let at = |state: &State, run: &SiteRun, minutes| orders(state, run, &Other::Missing, &GuestSigns::Unknown, minutes);
+    assert_eq!(at(&State::default(), &run, 0), [Order::End], "it has stopped");
+    assert_eq!(at(&state, &run, 4), []);
+    let [Order::Advance(_, progress, None)] = &at(&state, &run, 5)[..] else { panic!("{:?}", at(&state, &run, 5)) };
+    assert_eq!(progress.fault.as_ref().unwrap().code, "still_stopping");
+    run.vms[0].progress = Progress::clone(progress);
+    assert_eq!(at(&state, &run, 5), [Order::End]);
 }
