@@ -256,3 +256,11 @@ impl Bench {
 pub(super) fn node(text: &str) -> NodeName {
     name(text)
 }
+
+/// A ticket for a new data node.
+pub(super) const JOIN: TicketKind = TicketKind::Join { witness: false, replaces: None };
+
+/// A ticket for a node in the place of `name`.
+pub(super) fn replaces(name: &str) -> TicketKind {
+    TicketKind::Join { witness: false, replaces: Some(node(name)) }
+}

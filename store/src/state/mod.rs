@@ -348,6 +348,12 @@ mod ca_tests;
 #[cfg(test)]
 pub(crate) mod fixture;
 #[cfg(test)]
+mod member_tests;
+#[cfg(test)]
+mod peer_tests;
+#[cfg(test)]
+mod primary_tests;
+#[cfg(test)]
 mod promotion_tests;
 #[cfg(test)]
 mod property_tests;
@@ -357,6 +363,8 @@ mod replica_tests;
 mod reversal_tests;
 #[cfg(test)]
 mod right_tests;
+#[cfg(test)]
+mod setting_tests;
 #[cfg(test)]
 mod sibling_tests;
 #[cfg(test)]
