@@ -328,7 +328,9 @@ impl Node {
     #[track_caller]
     pub fn cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Value {
         let answer = self.call(with_json(arguments));
-        answer.json().unwrap_or_else(|_| panic!("at {}: {answer}", self.name()))
+        // Not in a closure, which would hide the caller's line.
+        let Ok(printed) = answer.json() else { panic!("at {}: {answer}", self.name()) };
+        printed
     }
 
     /// Calls the command line at this node's socket, for JSON or the documented failure.
