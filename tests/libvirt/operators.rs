@@ -1,8 +1,11 @@
 //! What operators and other tools do to a VM whose changes are tracked.
 
+use landfall_kit::process::eventually;
+
 use crate::job::Job;
 use crate::machine::Machine;
 use crate::site;
+use crate::stage::LONG;
 
 #[test]
 fn a_resize_and_the_snapshots_of_others_keep_the_changes() {
@@ -19,7 +22,10 @@ fn a_resize_and_the_snapshots_of_others_keep_the_changes() {
     host.virsh(&["snapshot-create-as", "kept", "theirs", "--disk-only", "--diskspec", &above]);
     machine.write("vda", 1, "2M 64k");
     assert_eq!(machine.changed_since("m1", "vda"), [(2048, 64), (300 << 10, 64)]);
-    host.virsh(&["blockcommit", "kept", "vda", "--active", "--pivot", "--wait"]);
+    // In two steps, as the manual advises for a commit that has left its job.
+    host.virsh(&["blockcommit", "kept", "vda", "--active", "--wait"]);
+    host.virsh(&["blockjob", "kept", "vda", "--pivot"]);
+    eventually(LONG, "the old image", || !host.virsh(&["domblklist", "kept"]).contains("above.qcow2"));
     machine.write("vda", 1, "3M 64k");
     assert_eq!(machine.changed_since("m1", "vda"), [(2048, 64), (3072, 64), (300 << 10, 64)]);
 }
