@@ -124,8 +124,18 @@ impl Drop for Server {
 const WRITE_DEADLINE: Duration = Duration::from_secs(600);
 
 /// Runs its arguments, and ends them once its input ends. A server that nobody has connected to yet would otherwise
-/// outlive a killed agent, and keep the image locked.
-const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0; (read -r _ <&3; kill $$) >/dev/null 2>&1 & exec "$@""#;
+/// outlive a killed agent, and keep the image locked. `qemu-nbd` can miss a signal while it starts, so that is repeated
+/// as long as it is the watcher's parent, and after half a minute it is killed.
+const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
+(
+  read -r _ <&3
+  tries=0
+  while read -r _ _ _ parent _ </proc/self/stat && [ "$parent" = $$ ]; do
+    if [ $((tries += 1)) -le 150 ]; then kill $$; else kill -9 $$; fi
+    sleep 0.2
+  done
+) >/dev/null 2>&1 &
+exec "$@""#;
 
 /// An image that is open for writing, under QEMU's exclusive lock.
 pub(crate) struct Writable {
@@ -169,5 +179,23 @@ impl Readable for Writable {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         self.disk.read_at(offset, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn a_server_that_misses_the_first_signal_ends_with_its_input() {
+        let deaf_once = "trap 'trap - TERM' TERM; echo; for _ in $(seq 200); do sleep 0.1; done";
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", "/bin/sh", "-c", deaf_once]);
+        let mut server = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        server.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        // Waiting closes its input.
+        assert_eq!(server.wait().unwrap().signal(), Some(15));
     }
 }
