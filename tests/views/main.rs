@@ -131,9 +131,15 @@ async fn story(folder: &Path) {
     // Somebody else works on the VM: nothing has failed, and the next point comes once it is free.
     let failed = failures(&p).await;
     hypervisor.be_busy(0, 1);
+    // Before the write: on a loaded machine, writing and hashing the disk can take longer than the patience lasts.
+    let (begun, granted) = (Instant::now(), hypervisor.asked().len());
+    while hypervisor.asked().len() == granted {
+        assert!(begun.elapsed() < DEADLINE, "no instant after a busy time");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(failures(&p).await, failed);
     hypervisor.write(9 << 20, 4);
     replicated(&r, hypervisor.root(), "after a busy time").await;
-    assert_eq!(failures(&p).await, failed);
 
     // Its process was killed: what was written is not known any more. Nothing is asked of the other side.
     hypervisor.forget_marks();
