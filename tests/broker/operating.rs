@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::stage::{
     DISKS, LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, enable, goes_on, join_up, one_to_one, primaries, put, quick,
-    replicas, text, workload,
+    replicas, testing, text, workload,
 };
 
 #[test]
@@ -127,7 +127,8 @@ fn a_data_port_that_is_closed_is_found_before_anything_is_sent() {
     let mut spec = quick("r1");
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:9".into());
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).start();
-    let p = primaries(&["p1"]).start();
+    // Closed both ways: a call back through a connection of r1 would go round it.
+    let p = primaries(&[]).spec(testing("p1", "never_call_back", true.into())).start();
     join_up(&p, &r);
     let p1 = p.first();
     put(&workload(WORK), p1);
@@ -136,4 +137,18 @@ fn a_data_port_that_is_closed_is_found_before_anything_is_sent() {
     assert!(refused.message.contains("127.0.0.1:9 (r1)"), "{refused}");
     assert!(refused.remedy.unwrap().starts_with("allow UDP from p1 to 127.0.0.1:9"));
     assert_eq!(r.first().cli(["vm", "list"]), Value::Array(vec![]), "nothing was placed there");
+}
+
+#[test]
+fn a_vm_is_enabled_right_after_pairing_with_a_site_that_can_only_be_called_back() {
+    let mut spec = quick("r1");
+    spec.config.extend(toml::toml! { advertise = "127.0.0.1:9" data_advertise = "127.0.0.1:10" });
+    let (r, p) = (replicas().spec(spec).start(), primaries(&["p1"]).start());
+    let (r1, p1) = (r.first(), p.first());
+    r1.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+    r1.cli(["authorization", "add", P_CAP]);
+    put(&workload(WORK), p1);
+    r1.cli(["peer", "accept", p1.cli(["peer", "invite"])["code"].as_str().unwrap()]);
+    enable(p1, WORK);
+    goes_on(r1, WORK);
 }

@@ -9,6 +9,7 @@ use landfall_proto::close::Close;
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::Member;
+use landfall_proto::routes::Route;
 use landfall_proto::{Class, Refusal};
 
 use crate::node::Node;
@@ -34,33 +35,35 @@ pub(crate) async fn check_data_ports(control: &Parts, vm: &VmSelector, to: &Fqdn
         return Ok(());
     };
     let hosts: Vec<Member> = peer.list.members.iter().filter(|member| !member.witness).cloned().collect();
-    if answers(node, &peer.list.cap, &hosts, Alpn::Data).await
-        || !answers(node, &peer.list.cap, &hosts, Alpn::Control).await
-    {
+    if answering(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() {
         return Ok(());
     }
-    Err(closed(node.name.as_str(), to, &hosts))
+    match answering(node, &peer.list.cap, &hosts, Alpn::Control).await {
+        // A site behind NAT opens the way to its data port itself, some seconds after pairing.
+        None | Some(Route::Heard) => Ok(()),
+        Some(_) => Err(closed(node.name.as_str(), to, &hosts)),
+    }
 }
 
-/// Whether anybody answers at that port of any of `hosts`, whatever it says.
-async fn answers(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> bool {
+/// The way by which anybody answers at that port of any of `hosts`, whatever it says.
+async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Option<Route> {
     let tries = hosts.iter().map(|member| Way::to(cap, member, port)).map(|way| async move {
         match node.calls.dial(&way.target, way.alpn).await {
-            Ok((link, _)) => {
+            Ok((link, route)) => {
                 link.close(Close::Done, "only looked whether it can be reached");
-                true
+                Some(route)
             }
-            Err(DialError::Silent(_)) => false,
-            Err(_) => true,
+            Err(DialError::Silent(_)) => None,
+            Err(_) => Some(Route::Listed),
         }
     });
     let mut tried = stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE);
-    while let Some(answered) = tried.next().await {
-        if answered {
-            return true;
+    while let Some(route) = tried.next().await {
+        if route.is_some() {
+            return route;
         }
     }
-    false
+    None
 }
 
 fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
