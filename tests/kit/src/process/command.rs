@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
+use super::eventually::dawdle;
+
 /// How long a call may take unless the test says otherwise: more than any timeout that tests give in a call, since this one
 /// ends a hang and nothing else.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(180);
@@ -55,6 +57,7 @@ impl Answer {
     /// Runs `command` to its end, or kills it after `limit`.
     pub(super) fn of(mut command: Command, limit: Duration) -> Self {
         let call = command.get_args().map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ");
+        dawdle();
         let begun = Instant::now();
         // Into files, not pipes: a process that the call leaves behind would keep a pipe open.
         let file = || tempfile::tempfile().expect("a temporary file");

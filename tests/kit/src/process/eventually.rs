@@ -1,10 +1,25 @@
 //! Waiting for a condition, with a deadline.
 
+use std::cell::Cell;
 use std::fmt;
 use std::time::{Duration, Instant};
 
 /// How long to wait between two looks: short beside every deadline, long beside the cost of a look.
 const PAUSE: Duration = Duration::from_millis(20);
+
+thread_local! {
+    static IS_WAITING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// With `LANDFALL_DAWDLE=SECONDS`, each command and each wait begins so much later, as on a busy machine. A test that
+/// passes only while it is quicker than an agent then fails every time.
+pub(super) fn dawdle() {
+    if let Ok(seconds) = std::env::var("LANDFALL_DAWDLE")
+        && !IS_WAITING.get()
+    {
+        std::thread::sleep(Duration::from_secs_f64(seconds.parse().expect("seconds in LANDFALL_DAWDLE")));
+    }
+}
 
 /// What a look at a condition can come to: done, or not yet and why.
 pub trait Outcome {
@@ -43,11 +58,15 @@ impl<T, E: fmt::Display> Outcome for Result<T, E> {
 /// the deadline, so that a machine that stood still for a while fails nothing.
 #[track_caller]
 pub fn eventually<T: Outcome>(deadline: Duration, what: &str, mut look: impl FnMut() -> T) -> T::Value {
-    let begun = Instant::now();
+    dawdle();
+    let (begun, was_waiting) = (Instant::now(), IS_WAITING.replace(true));
     loop {
         let late = begun.elapsed() >= deadline;
         match look().outcome() {
-            Ok(value) => return value,
+            Ok(value) => {
+                IS_WAITING.set(was_waiting);
+                return value;
+            }
             Err(last) if late => panic!("after {:?}, still waiting for {what}: {last}", begun.elapsed()),
             Err(_) => std::thread::sleep(PAUSE),
         }
