@@ -59,6 +59,8 @@ pub mod succession;
 pub mod switch;
 pub mod take_over;
 pub mod twins;
+#[cfg(test)]
+mod two_sites_test;
 pub mod verb;
 pub mod view;
 pub mod voters;

@@ -321,4 +321,4 @@ fn blocked(site: Side, refusal: &Refusal) -> NextStep {
 
 #[cfg(test)]
 #[path = "next_step_test.rs"]
-pub(super) mod tests;
+mod tests;

@@ -1,7 +1,9 @@
 use landfall_proto::model::{Boot, PromotionId, RunOptions};
 
+use landfall_api::shapes::next::Action;
+
 use super::*;
-use crate::decide::next_step::tests::cancelled_failover;
+use crate::decide::two_sites_test::{Sites, VM};
 
 const MINUTE: u64 = 60_000;
 
@@ -105,7 +107,8 @@ fn a_drill_that_is_kept_ends_after_a_day() {
 
 #[test]
 fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
-    let (state, vm) = cancelled_failover();
+    let cancelled = Sites::new().given(1, Action::Unplanned).unwrap().given(1, Action::Cancel).unwrap();
+    let ([_, state], vm) = (cancelled.states, VM);
     let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
     (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).promotion.map(|promotion| promotion.id));
     let at = |state: &State, run: &SiteRun, minutes| orders(state, run, &Other::Missing, &GuestSigns::Unknown, minutes);
