@@ -132,6 +132,7 @@ impl Failover {
     /// Makes the images, registers the VM and starts it. Every part may be done again.
     async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
+        self.replicas.chosen.forget(vm);
         self.step(vm, Step::Preparing, Some(run.vm()));
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);

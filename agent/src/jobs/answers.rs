@@ -27,6 +27,7 @@ pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAns
         JobRequest::History(vm) => JobAnswer::History(history::here(parts, vm)),
         JobRequest::Guest(vm) => JobAnswer::Guest(signs::of_test(parts, vm).await?),
         JobRequest::Files(asked) => JobAnswer::Files(files(parts, asked).await?),
+        JobRequest::Choose(vm) => JobAnswer::Chosen(parts.replicas.choose_newest(vm).await?),
     }))
 }
 

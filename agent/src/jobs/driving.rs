@@ -233,13 +233,15 @@ impl Driver<'_> {
     ) -> Result<(Progress, Option<FailoverStep>), Refusal> {
         let (node, vm, is_drill) = (&self.parts.node, row.vm, run.goal == Goal::Drill);
         let replica = state.replicas.get(&vm).ok_or_else(|| crate::decide::verb::no_replica(vm))?;
-        let points = starting::points(self.parts, state, replica).await?;
+        let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
+        let chosen = failover::choose_newest(self.parts, vm, action, run.options.force).await;
+        let mut points = starting::points(self.parts, state, replica).await?;
+        points.retain(|point| chosen.is_none_or(|chosen| point.sequence <= chosen));
         // One that has arrived between the plan and its commit loses less. An older one is never taken.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
         let point =
             kept::newest_before(&state.site, vm, &points, run.options.before).filter(|point| point.sequence >= planned);
         let point = point.ok_or_else(|| starting::no_point(run.options.before))?;
-        let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
         let skip_verify = is_drill || run.options.skip_verify;
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, ..action.into() };
         let step = failover::step_of_run(self.parts, vm, &request).await?;

@@ -25,7 +25,7 @@ use crate::decide::verb::no_failover;
 use crate::failover::test_vm;
 use crate::jobs::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::node::answers::mismatched;
-use crate::vms::actions::points::{holder_of, point_of};
+use crate::vms::actions::points::with_point;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, resolve};
 
@@ -175,17 +175,20 @@ impl SiteOperations for Agent {
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
-        let parts = self.control()?;
-        let (vm, member, holder) = holder_of(&parts, &vm).await?;
-        let (point, PointFiles { path, file_system, dir, .. }) =
-            (point_of(&holder.points, request.point)?.sequence, request);
-        let asked =
-            FilesRequest { vm, point, path, file_system, folder: dir.map(|dir| dir.to_string_lossy().into_owned()) };
-        let JobAnswer::Files(found) =
-            ask_node(&parts, member, JobRequest::Files(asked), Duration::from_secs(WaitSeconds::MAX)).await?
-        else {
-            return Err(mismatched("its holder"));
-        };
+        let (parts, PointFiles { point, path, file_system, dir, .. }) = (&self.control()?, request);
+        let folder = dir.map(|dir| dir.to_string_lossy().into_owned());
+        let (point, member, found) = with_point(parts, &vm, point, |vm, member, point| {
+            let (point, path, file_system, folder) =
+                (point.sequence, path.clone(), file_system.clone(), folder.clone());
+            let asked = JobRequest::Files(FilesRequest { vm, point, path, file_system, folder });
+            async move {
+                match ask_node(parts, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
+                    JobAnswer::Files(found) => Ok((point, member, found)),
+                    _ => Err(mismatched("its holder")),
+                }
+            }
+        })
+        .await?;
         let (file, bytes) = found.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
         Ok(GuestFiles {
             point,

@@ -81,6 +81,8 @@ pub enum JobRequest {
     Guest(VmId),
     /// List or copy a file of a guest out of a point that you hold.
     Files(FilesRequest),
+    /// Keep your newest point of this replica for a moment: a failover is about to begin from it.
+    Choose(VmId),
 }
 
 /// Which file of a guest is wanted.
@@ -168,4 +170,6 @@ pub enum JobAnswer {
     Guest(GuestSigns),
     /// To Files.
     Files(FoundFiles),
+    /// To Choose: the point's number.
+    Chosen(u64),
 }

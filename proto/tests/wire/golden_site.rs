@@ -104,7 +104,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 6] {
+fn job_requests() -> [JobRequest; 7] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         JobRequest::Signs(vec![vm()]),
@@ -113,10 +113,11 @@ fn job_requests() -> [JobRequest; 6] {
         JobRequest::History(vm()),
         JobRequest::Guest(vm()),
         JobRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
+        JobRequest::Choose(vm()),
     ]
 }
 
-fn job_answers() -> [JobAnswer; 5] {
+fn job_answers() -> [JobAnswer; 6] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -133,6 +134,7 @@ fn job_answers() -> [JobAnswer; 5] {
         JobAnswer::History(vec![Sample { at: UnixMillis(42), lag_seconds: 31, bytes: 4096 }]),
         JobAnswer::Guest(GuestSigns::Unaskable),
         JobAnswer::Files(FoundFiles { lines: vec!["fstab".into()], left_out: 2, written: Some(("/srv/a".into(), 9)) }),
+        JobAnswer::Chosen(5),
     ]
 }
 

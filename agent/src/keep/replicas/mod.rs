@@ -13,6 +13,7 @@ pub mod stored;
 
 pub(crate) mod shares;
 
+mod chosen;
 mod registration;
 mod scrubbing;
 mod staging;
@@ -80,6 +81,7 @@ pub struct Replicas {
     pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
     spacing: Spacing,
     shares: shares::Shares,
+    pub(crate) chosen: chosen::Chosen,
     pub(crate) proving: Proving,
     pub(crate) obstacles: Obstacles,
 }
@@ -115,6 +117,7 @@ impl Replicas {
             pulses: Arc::default(),
             spacing: Spacing::default(),
             shares: shares::Shares::default(),
+            chosen: chosen::Chosen::default(),
             proving: Proving::default(),
             obstacles: Obstacles::default(),
         }
@@ -148,7 +151,7 @@ impl Replicas {
     async fn opened(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
-        let wants = Arc::new(Committed::of(&self.node, vm, self.pulse(vm)));
+        let wants = Arc::new(Committed::of(&self.node, vm, self.pulse(vm), self.chosen.clone()));
         blocking(move || {
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
             let store = open(&folder, vm, wants.clone())?;

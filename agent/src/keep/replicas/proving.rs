@@ -89,11 +89,13 @@ impl Replicas {
             let examined = blocking(move || {
                 let mut paced = Paced::new(pace, Waits(Instant::now()));
                 let mut read = 0;
-                pinned.examine(&mut |done, data| {
+                let examined = pinned.examine(&mut |done, data| {
                     seen.read.store(done, Ordering::Relaxed);
                     read += data;
                     paced.wait(read, &|| looks.is_wanted(vm, pace))
-                })
+                });
+                looks.chosen.renew(vm, seen.point.sequence, Instant::now().into());
+                examined
             })
             .await;
             drop(in_use);

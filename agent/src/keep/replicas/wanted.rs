@@ -1,5 +1,4 @@
-//! Protects the point that a committed failover will read, until it is pinned, kept points, and that of a
-//! replaced primary.
+//! Protects the point that a failover will read, until it is pinned, kept points, and that of a replaced primary.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,6 +10,7 @@ use landfall_proto::seam::Clock;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
+use super::chosen::Chosen;
 use crate::decide::take_over;
 use crate::node::Node;
 use landfall_replica::folder::layout::Pulse;
@@ -28,18 +28,20 @@ pub(super) struct Committed {
     vm: VmId,
     since: Instant,
     pulse: Pulse,
+    chosen: Chosen,
     /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
     pub(super) opened_with: OnceLock<u64>,
 }
 
 impl Committed {
-    pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse) -> Self {
+    pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse, chosen: Chosen) -> Self {
         Self {
             consensus: node.consensus.clone(),
             clock: Arc::clone(&node.outside.clock),
             vm,
             since: node.since,
             pulse,
+            chosen,
             opened_with: OnceLock::new(),
         }
     }
@@ -47,7 +49,8 @@ impl Committed {
 
 impl Wants for Committed {
     fn wants(&self, sequence: u64) -> bool {
-        if !self.consensus.has_caught_up() && self.since.elapsed() < UNKNOWING {
+        let is_unknowing = !self.consensus.has_caught_up() && self.since.elapsed() < UNKNOWING;
+        if is_unknowing || self.chosen.keeps(self.vm, sequence, Instant::now()) {
             return true;
         }
         let state = self.consensus.state();

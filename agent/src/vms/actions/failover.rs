@@ -2,14 +2,18 @@
 //!
 //! [`crate::failover`] does the rest at the responsible node; a verb at most waits for it.
 
+use std::time::Duration;
+
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::site::{JobAnswer, JobRequest};
 use landfall_proto::model::{Command, FailoverStep, PointName, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::FILLED_BY;
+use tokio::time::timeout;
 
 use super::network;
 use super::planned;
@@ -17,6 +21,7 @@ use super::proofs::START_FIRST_SECONDS;
 use crate::decide::failover::loss;
 use crate::decide::verb::{self, Choice, no_replica};
 use crate::failover::rehearsal;
+use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest, resolve};
@@ -32,6 +37,9 @@ mod effect;
 mod primary;
 mod sound;
 
+/// How long a holder may take to choose a point: it first lists the change set that it is applying.
+const CHOOSE_DEADLINE: Duration = Duration::from_secs(5);
+
 /// What a verb would do, and what it needs to do it.
 struct Prepared {
     plan: FailoverPlan,
@@ -43,8 +51,11 @@ struct Prepared {
 }
 
 /// One verb.
-pub async fn verb(control: &Parts, vm: &VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
+pub async fn verb(control: &Parts, vm: &VmSelector, mut request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let id = resolve(&control.node, vm).await?;
+    if request.point.is_none() && !request.dry_run {
+        request.point = choose_newest(control, id, request.action, request.force).await;
+    }
     let prepared = prepare(control, id, &request).await;
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
@@ -56,6 +67,21 @@ pub async fn verb(control: &Parts, vm: &VmSelector, request: FailoverRequest) ->
     match carry_out(control, id, &request, prepared).await {
         Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(control, id).await))),
         Err(refusal) => Err(advised(control, id, request.action, refusal).await),
+    }
+}
+
+/// The newest point, which its holder keeps for this failover, if the primary may send meanwhile. `None` also if the
+/// holder is silent, busy or of an older version: the failover then takes what is listed.
+pub(crate) async fn choose_newest(control: &Parts, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
+    let is_sent_to = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
+    let state = control.node.state();
+    let holder = state.replicas.get(&vm).filter(|_| is_sent_to && !state.vm(vm).is_pinned())?.holder;
+    if holder == control.node.me {
+        return timeout(CHOOSE_DEADLINE, control.replicas.choose_newest(vm)).await.ok()?.ok();
+    }
+    match question::job(JobRequest::Choose(vm)).answer_of(&control.node, holder, CHOOSE_DEADLINE).await? {
+        JobAnswer::Chosen(sequence) => Some(sequence),
+        _ => None,
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::node::question;
 use crate::vms::parts::Parts;
-use crate::vms::status::census::{copies, figures, name, newest, resolve};
+use crate::vms::status::census::{copies, name, newest, replica_at, resolve};
 use landfall_api::shapes::point::{
     ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
 };
@@ -65,7 +65,7 @@ fn is_same(other: &Point, point: &Point) -> bool {
 }
 
 /// The replica, the node that receives it, and what that says of it.
-pub(crate) async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
+async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
     let node = &control.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
@@ -75,8 +75,7 @@ pub(crate) async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId,
             .remedy("run the command in the replica's cluster, which has the recovery points")
     })?;
     let member = replica.receiver();
-    let holder = figures(control, member, id).await.and_then(|figures| figures.holder);
-    let holder = holder.ok_or_else(|| {
+    let holder = replica_at(control, member, id).await.ok_or_else(|| {
         let node = name(&state, member);
         Refusal::new(Class::Unreachable, "holder_unreachable", format!("{node}, which receives it, does not answer"))
             .remedy("start that node again, because it has the points; `landfall node list` shows its state")
@@ -85,7 +84,7 @@ pub(crate) async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId,
 }
 
 /// The requested point; by default the newest that can be restored.
-pub(crate) fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
+fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
     let point = match asked {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),
         None => newest(points),
@@ -97,11 +96,43 @@ pub(crate) fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, R
     })
 }
 
+/// Does `work` with the replica, its holder and the point `asked`. By default that is the newest, and its successor if
+/// a change set has replaced it before `work` could read it.
+pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
+    control: &Parts,
+    vm: &VmSelector,
+    asked: Option<u64>,
+    work: impl Fn(VmId, MemberId, Point) -> F,
+) -> Result<T, Refusal> {
+    let (mut id, mut member, mut holder) = holder_of(control, vm).await?;
+    loop {
+        let point = point_of(&holder.points, asked)?.clone();
+        let sequence = point.sequence;
+        let is_gone = |refusal: &Refusal| refusal.class == Class::NotFound && refusal.field.as_deref() == Some("point");
+        let refusal = match work(id, member, point).await {
+            Err(refusal) if asked.is_none() && is_gone(&refusal) => refusal,
+            done => return done,
+        };
+        (id, member, holder) = holder_of(control, vm).await?;
+        if holder.points.iter().any(|point| point.sequence == sequence) {
+            return Err(refusal);
+        }
+    }
+}
+
 /// Writes the disks of a point as raw images on the node that holds it.
 pub async fn export(control: &Parts, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
+    with_point(control, vm, request.point, |id, member, point| export_at(control, id, member, point, &request)).await
+}
+
+async fn export_at(
+    control: &Parts,
+    id: VmId,
+    member: MemberId,
+    point: Point,
+    request: &PointExport,
+) -> Result<PointExported, Refusal> {
     let node = &control.node;
-    let (id, member, holder) = holder_of(control, vm).await?;
-    let point = point_of(&holder.points, request.point)?;
     let folder =
         request.dir.to_str().map(str::to_owned).ok_or_else(|| {
             Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")

@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::points::{holder_of, point_of};
+use super::points::with_point;
 use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
@@ -27,8 +27,17 @@ const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
 pub async fn verify(control: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
-    let (id, member, holder) = holder_of(control, vm).await?;
-    let point = point_of(&holder.points, request.point)?;
+    let wait = request.wait_seconds;
+    with_point(control, vm, request.point, |id, member, point| verify_copies(control, id, member, point, wait)).await
+}
+
+async fn verify_copies(
+    control: &Parts,
+    id: VmId,
+    member: MemberId,
+    point: Point,
+    wait: Option<WaitSeconds>,
+) -> Result<PointProof, Refusal> {
     if point.state == PointState::Unreachable {
         return Err(Refusal::new(
             Class::Unreachable,
@@ -41,7 +50,6 @@ pub async fn verify(control: &Parts, vm: &VmSelector, request: PointVerify) -> R
     let state = control.node.state();
     let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
-    let wait = request.wait_seconds;
     let there = join_all(others.iter().map(|other| prove(control, id, *other, point.sequence, wait)));
     let (figures, there) = tokio::join!(prove(control, id, member, point.sequence, wait), there);
     let figures = figures?;

@@ -12,6 +12,7 @@ use crate::decide::failover::not_running;
 use crate::node::question;
 use crate::node::vm_list;
 use crate::vms::parts::Parts;
+use crate::vms::status::census::{name, replica_at};
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_vm::service::MISSING_AT_REPLICA;
@@ -98,17 +99,11 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
 
 /// What the holder of a replica knows of it.
 pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
-    let (node, vm) = (&control.node, replica.vm.id);
-    let silent = || {
-        let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
-        Refusal::new(Class::Unreachable, "holder_unreachable", format!("{holder}, which holds it, does not answer"))
+    replica_at(control, replica.holder, replica.vm.id).await.ok_or_else(|| {
+        let message = format!("{}, which holds it, does not answer", name(state, replica.holder));
+        Refusal::new(Class::Unreachable, "holder_unreachable", message)
             .remedy("start that node again, because it has the points; `landfall node list` shows its state")
-    };
-    if replica.holder == node.me {
-        return control.replicas.figures(vm).await.ok_or_else(silent);
-    }
-    let figures = question::figures(vm).answer_of(node, replica.holder, ASK_DEADLINE).await;
-    figures.and_then(|figures| figures.holder).ok_or_else(silent)
+    })
 }
 
 /// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` if it does not answer.

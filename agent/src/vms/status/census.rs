@@ -10,6 +10,7 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
 use landfall_proto::model::{Member, Replica};
 use landfall_store::State;
+use tokio::time::sleep;
 
 use crate::gossip::programs;
 use crate::node::Node;
@@ -22,6 +23,8 @@ use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 
 /// How long a node may take to report what it knows of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
+/// The same for a command that cannot do without it, while the node is seen to be up.
+const POINTS_DEADLINE: Duration = Duration::from_secs(10);
 
 /// All VMs: replicated ones, and those that only run here.
 pub(crate) struct Census {
@@ -136,6 +139,24 @@ pub(crate) async fn figures(control: &Parts, member: MemberId, vm: VmId) -> Opti
         return Some(control.figures(vm).await);
     }
     question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
+}
+
+/// What `member` has of the replica of `vm`; `None` if it does not answer. A busy node is not called silent.
+pub(crate) async fn replica_at(control: &Parts, member: MemberId, vm: VmId) -> Option<HolderFigures> {
+    let node = &control.node;
+    if member == node.me {
+        return control.replicas.figures(vm).await;
+    }
+    let (question, mut view) = (question::figures(vm), node.view.clone());
+    let missed = async {
+        sleep(FIGURES_DEADLINE).await;
+        _ = view.wait_for(|view| view.get(&member).is_none_or(|seen| !seen.live)).await;
+    };
+    tokio::select! {
+        biased;
+        figures = question.answer_of(node, member, POINTS_DEADLINE) => figures?.holder,
+        () = missed => None,
+    }
 }
 
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
