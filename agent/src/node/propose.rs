@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::calls::Calls;
+use landfall_proto::calls::{CallError, Calls};
+use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
 use landfall_proto::model::{Answer, Command, Outcome, Proposal, TicketKind};
 use landfall_proto::planted::{self, Bug};
@@ -141,10 +142,12 @@ impl Proposer {
             // A dead owner never answers: the next attempt, under the same request, is its successor's.
             _ = status.wait_for(|status| status.leader != Some(leader)) => return Err(no_quorum()),
         };
-        answered.map_err(|error| {
-            Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string()).remedy(
+        answered.map_err(|error| match error {
+            // As when the deadline cuts this attempt short: no successor has come either.
+            CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum(),
+            error => Refusal::new(Class::Unreachable, "owner_unreachable", error.to_string()).remedy(
                 "check with `landfall node list` on another node that the owner runs and that this node is a member",
-            )
+            ),
         })?
     }
 
