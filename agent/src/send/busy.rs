@@ -14,14 +14,14 @@ const TRIES: u32 = 1800;
 
 /// Who learns of a long wait. By default nobody does.
 #[derive(Clone, Default)]
-pub(super) struct Patience {
+pub(super) struct BusyWait {
     /// The figures that show the wait as their fault.
     pub figures: watch::Sender<SenderFigures>,
     /// For how long they do not.
     pub quiet: Duration,
 }
 
-impl Patience {
+impl BusyWait {
     /// The first answer of `ask` that is not `vm_busy`.
     pub(super) async fn until_free<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Refusal>
     where

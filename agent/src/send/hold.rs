@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 use landfall_proto::{Class, Code, Refusal};
 use tokio::time::sleep;
 
-use super::busy::Patience;
+use super::busy::BusyWait;
 use super::{Sender, SenderState};
 use crate::decide::cycle::Cycle;
 use crate::decide::resync::{self, Indexes};
@@ -55,9 +55,13 @@ pub(super) fn is_busy(trouble: &Trouble) -> bool {
 
 impl Sender {
     /// For how long a VM that cannot be read is no failure.
-    pub(super) fn patience(&self) -> Patience {
+    pub(super) fn quiet_while_busy(&self) -> Duration {
         let least = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { PATIENCE_LEAST };
-        Patience { figures: self.figures.clone(), quiet: (self.interval() * PATIENCE).max(least) }
+        (self.interval() * PATIENCE).max(least)
+    }
+
+    pub(super) fn busy_wait(&self) -> BusyWait {
+        BusyWait { figures: self.figures.clone(), quiet: self.quiet_while_busy() }
     }
 
     /// Waits while an operator holds the VM back. A pause waits forever, because resuming changes the instructions and
@@ -132,7 +136,9 @@ impl Sender {
 
     /// Counts a finished cycle. The first copy does not count as one: it may take any time.
     pub(super) async fn count(&self, begun: Begun, pace: &Cycle) {
-        let missed = pace.missed().saturating_sub(begun.missed);
+        // Nobody was promised the pace of a test or of the demo.
+        let is_promised = self.node.config.testing.interval.is_none();
+        let missed = if is_promised { pace.missed().saturating_sub(begun.missed) } else { 0 };
         let bytes = self.tally.traffic().sent_bytes.saturating_sub(begun.sent_bytes);
         let latency = self.node.outside.clock.now().since(begun.due);
         if !begun.first {

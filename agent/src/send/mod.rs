@@ -229,7 +229,7 @@ impl Sender {
                 Trouble::NotHere => line.at = None,
                 _ => {}
             }
-            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.patience().quiet {
+            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.quiet_while_busy() {
                 self.activity(Activity::Waiting);
                 sleep(busy::PAUSE).await;
                 continue;

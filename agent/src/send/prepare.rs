@@ -80,7 +80,7 @@ pub(super) async fn base(
     written.since = set_mark(&sender.node, sender.primary.vm.id, session.newest).await?;
     let progress = &Progress::begin(sender, &report.images).await?;
     for (number, disk) in (0u16..).zip(&disks) {
-        let origin = Origin::of(&sender.node, &report, disk, sender.patience()).await?;
+        let origin = Origin::of(&sender.node, &report, disk, sender.busy_wait()).await?;
         let subject =
             Subject { number, disk, origin, run: report.run, progress, stopped: report.state == VmState::Stopped };
         let whole = make_ready(sender, session, subject, &mut written).await?;

@@ -26,7 +26,7 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::send::busy::Patience;
+use crate::send::busy::BusyWait;
 use crate::send::record::Record;
 use crate::send::slices::{Origin, open_at};
 use crate::send::written::set_mark;
@@ -151,7 +151,7 @@ async fn write(node: &Node, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> 
     let writing = Arc::new(Writing { folder, disks: disks.clone(), clock });
     let (first, mut origins) = (Arc::clone(&writing), Vec::new());
     for disk in &disks {
-        origins.push(Origin::of(node, &report, disk, Patience::default()).await?);
+        origins.push(Origin::of(node, &report, disk, BusyWait::default()).await?);
     }
     let sender = node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string());
     let record = blocking(move || Ok(Record::load(&sender, UnixMillis::default()).0)).await?;

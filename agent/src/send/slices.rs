@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::node::Node;
-use crate::send::busy::Patience;
+use crate::send::busy::BusyWait;
 use crate::send::capture::image_of;
 use landfall_replica::image::{Export, FileStamp, Image, Readable, Run, Source};
 use landfall_vm::instant::View;
@@ -70,14 +70,14 @@ pub(super) struct Instants {
     pub states: watch::Receiver<Arc<State>>,
     pub vm: VmId,
     pub disk: DiskSpec,
-    pub patience: Patience,
+    pub busy: BusyWait,
     /// Whether the guest gets its disk for as long as each slow read has taken.
     pub shares: bool,
 }
 
 impl Origin {
     /// Where `disk` of a VM of this node is read.
-    pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec, patience: Patience) -> Result<Self, Refusal> {
+    pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec, busy: BusyWait) -> Result<Self, Refusal> {
         let image = image_of(&report.images, disk)?;
         if !node.vms.abilities().await?.reads_by_instants {
             return Ok(Self::Image(image.clone()));
@@ -85,7 +85,7 @@ impl Origin {
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
         let (runtime, states) = (Handle::current(), node.consensus.watch_state());
         let (vm, disk) = (report.vm.id, disk.clone());
-        Ok(Self::Instants(Instants { service, clock, runtime, states, vm, disk, patience, shares: true }))
+        Ok(Self::Instants(Instants { service, clock, runtime, states, vm, disk, busy, shares: true }))
     }
 
     /// The same without pauses for the guest.
@@ -205,8 +205,8 @@ impl Slices {
     }
 
     fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, runtime, states, vm, disk, patience, .. } = &self.instants;
-        let (standstill, instant) = runtime.block_on(patience.until_free(|| async {
+        let Instants { service, clock, runtime, states, vm, disk, busy, .. } = &self.instants;
+        let (standstill, instant) = runtime.block_on(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
                 return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));

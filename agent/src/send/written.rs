@@ -210,7 +210,7 @@ impl Sender {
     async fn begin(&self, asked: Asked, patient: bool) -> Result<(Standstill, Instant), Refusal> {
         let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
         let begin = || Standstill::begin(service, vm.id, &vm.disks, asked);
-        if patient { self.patience().until_free(begin).await } else { begin().await }
+        if patient { self.busy_wait().until_free(begin).await } else { begin().await }
     }
 
     /// What this cycle reads for the weekly check. A failover never waits for that.
@@ -265,7 +265,7 @@ impl Sender {
         let report = self.node.vms.vm(self.primary.vm.id).ok_or_else(gone)?;
         let progress = Arc::new(Progress::of(self, to_read.iter().map(|disk| disk.bytes).sum()));
         for disk in to_read {
-            let origin = Origin::of(&self.node, &report, disk, self.patience()).await?.at_full_speed();
+            let origin = Origin::of(&self.node, &report, disk, self.busy_wait()).await?.at_full_speed();
             let root = roots.iter().find(|(target, _)| *target == disk.target).map(|(_, root)| *root);
             let root = root.ok_or_else(|| lost_index(&disk.target))?;
             let (sender_folder, clock, spec) =
