@@ -41,6 +41,8 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     let node = &control.node;
     let state = node.state();
     let mut facts = committed(node, &state)?;
+    // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
+    let watched = super::watching::findings(control);
     let dialled = cap_address::dial(node, &state, end);
     let (site, noted, others, listed, dialled, left) = tokio::join!(
         timeout_at(end, overview::status(control)),
@@ -50,7 +52,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         dialled,
         timeout_at(end, storing::ended(control))
     );
-    facts.noted = [noted.unwrap_or_default(), super::watching::findings(control)].concat();
+    facts.noted = [noted.unwrap_or_default(), watched].concat();
     let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
     match left {
         Ok(Ok(left)) => facts.left = left,
