@@ -147,6 +147,7 @@ impl ReplicaStore {
     /// Begins a run over a listed point, or finds the one that was begun: from here on the point stays, also over a
     /// restart. Refused where the point does not have that content.
     pub fn begin_run(&mut self, id: PromotionId, point: PointName, test: bool) -> Result<RunFolder, Refusal> {
+        self.check_whole()?;
         // The same content may have got another number since, and its first one may be gone.
         let again = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
         let again = self.manifest.newest().filter(again);

@@ -150,7 +150,9 @@ impl Replicas {
     /// Unregisters those of `going` that are still replicas. The service is asked, because its last report may be older
     /// than a failover and its reversal.
     async fn unregister_all(&self, service: &dyn VmService, going: &BTreeSet<VmId>) {
-        let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else { return };
+        let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else {
+            return tracing::warn!("the VM service does not list its VMs, so old replicas stay registered for now");
+        };
         for report in listed.iter().filter(|report| report.role == VmRole::Replica && going.contains(&report.vm.id)) {
             if self.unregister(service, report.vm.id).await {
                 self.let_go.lock().insert(report.vm.id);
