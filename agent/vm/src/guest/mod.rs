@@ -12,4 +12,5 @@ mod record;
 mod ring;
 
 pub use command::command;
+pub use record::RECORD;
 pub use ring::{Guest, ReadAt, Region, check};

@@ -1,7 +1,7 @@
 //! One record: 4 KiB that name their place and carry their own checksum.
 
 /// Bytes of a record, and of a slot: a page, so that one write is never seen half done by a stopped process.
-pub(super) const RECORD: usize = 4096;
+pub const RECORD: usize = 4096;
 
 const MAGIC: [u8; 8] = *b"LFGUEST1";
 const CHECKSUM: usize = 32;

@@ -45,6 +45,13 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Settings = scenario.run(home, &["settings", "set", "rehome_without_copy_after=5s", "--wait"]).await?;
     let before = committed(scenario, home).await?;
     let points = turned_over(scenario, home).await?;
+    let newest = points.iter().map(|point| point.point).max().unwrap_or_default();
+    // A point is listed a moment before it is acknowledged.
+    until("p4 to have the acknowledgement", FILLED_WITHIN, async || {
+        let vm = scenario.show("p4").await?;
+        if vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest) { Ok(()) } else { Err(doing(&vm).into()) }
+    })
+    .await?;
     scenario
         .output
         .explain(&format!("{dead}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
@@ -56,7 +63,6 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let sent = scenario.show("p4").await?.status.sent_bytes;
     let died = Instant::now();
     scenario.nodes.at(&dead)?.kill()?;
-    let newest = points.iter().map(|point| point.point).max().unwrap_or_default();
     let now = filled(scenario, &dead, home, newest, died).await?;
     let sent = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent);
     scenario

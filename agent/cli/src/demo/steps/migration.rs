@@ -11,10 +11,11 @@ use crate::demo::scenario::{Scenario, doing, short};
 use crate::demo::until::{check, io, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
+use landfall_vm::guest::RECORD;
 
 /// How long a migration and the first point after it may take.
 const MIGRATED_WITHIN: Duration = Duration::from_secs(40);
-/// How much may be sent after a migration: this part of the disks (2 %).
+/// How much may be sent after a migration, besides what the VM writes: this part of the disks (2 %).
 const PART: u64 = 50;
 
 /// p1 to p2.
@@ -48,28 +49,27 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
     scenario.output.explain(&format!("mv {from}/vms/{WORKLOAD} {to}/vms/"));
     let began = Instant::now();
     std::fs::rename(&old, &new).map_err(|error| io(&new, &error))?;
-    let mut compared = false;
     let vm = until(&format!("a point sent by {to}"), MIGRATED_WITHIN, async || {
         let vm = scenario.show(to).await?;
         let here = vm.status.primary_host.as_deref().map(short) == Some(to);
-        compared |= here && vm.source.as_deref() == Some("compare");
         // A new sender has no points until it has sent its first one.
         if here && vm.status.last_point_at.is_some() { Ok(vm) } else { Err(doing(&vm).into()) }
     })
     .await?;
     let took = began.elapsed().as_millis();
-    check(compared, || format!("{to} did not compare the disks; its source is {:?}", vm.source))?;
+    check(vm.compared.is_some(), || format!("{to} did not compare the disks; its source is {:?}", vm.source))?;
     // The counter includes what earlier nodes have sent.
     let sent = vm.status.sent_bytes.saturating_sub(before);
     let total: u64 = vm.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(
-        "{to} does not have {from}'s hash index. It compared hashes with the replica (source = compare) and sent {} of \
+        "{to} does not have {from}'s hash index. It compared hashes with the replica and sent {} of \
          {}, {:.2} %. The first point came {took} ms after the move",
         bytes(sent),
         bytes(total),
         sent as f64 * 100.0 / total as f64
     ));
-    check(sent < total / PART, || format!("{to} sent {sent} of {total} bytes, 2 % or more"))?;
+    let written = began.elapsed().as_micros() as u64 / scenario.scale.pause_us * RECORD as u64;
+    check(sent < total / PART + written, || format!("{to} sent {sent} of {total} bytes; {written} were written"))?;
     let (still, same) = (scenario.locate("r1").await?, table(scenario, "r1").await?);
     check(still == at && same == entries, || format!("Cluster-R has changed: {still:?} instead of {at:?}, {same:?}"))?;
     scenario.output.result(&format!("Cluster-R is unchanged: the replica is on {}, epoch {}", still.node, still.epoch));

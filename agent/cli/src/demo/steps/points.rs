@@ -54,8 +54,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Exports all listed points at the same time and verifies the guest's records in each. Returns each point and its
-/// newest record.
+/// Exports all listed points at the same time, and a newer one for each that was removed meanwhile, and verifies the
+/// guest's records in each. Returns each point and its newest record.
 pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
     scenario.output.command(node, "point list VirtualMachine_Workload");
     let mut read: BTreeMap<u64, u64> = BTreeMap::new();
@@ -82,12 +82,11 @@ pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u6
                 Err(refusal) => return Err(refusal),
             }
         }
-        let whole = listed.iter().map(|point| read.get(&point.point).map(|records| (point.point, *records)));
-        if let Some(whole) = whole.collect() {
-            return Ok(whole);
+        if read.len() >= listed.len().min(POINTS) {
+            return Ok(read.into_iter().collect());
         }
     }
-    Err(step_failed(format!("in {LISTS} attempts, a point was removed before it could be read")))
+    Err(step_failed(format!("in {LISTS} attempts, points were removed before they could be read")))
 }
 
 async fn one_point(scenario: &Scenario, node: &str, point: &PointStatus, folder: &Path) -> Result<(u64, u64), Refusal> {

@@ -92,7 +92,8 @@ async fn goes_on(scenario: &Scenario, node: &str, newest: u64) -> Result<VmDetai
         check(points.iter().all(|point| point.state == PointState::Listed), || format!("a point is lost: {points:?}"))?;
         let now = points.last().map_or(0, |point| point.point);
         let vm = scenario.show("p4").await?;
-        if now >= newest + POINTS { Ok(vm) } else { Err(doing(&vm).into()) }
+        // One more: p4 counts a change set only after its point is listed.
+        if now > newest + POINTS { Ok(vm) } else { Err(doing(&vm).into()) }
     })
     .await
 }

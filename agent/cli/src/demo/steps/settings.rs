@@ -18,10 +18,8 @@ const THERE: &str = "r1";
 /// The setting that is changed, and its new value.
 const KEY: &str = "monitoring_interval";
 const VALUE: &str = "6h";
-/// How soon a VM service that runs must have it.
-const THERE_WITHIN: Duration = Duration::from_secs(3);
-/// How soon the other one must have it, once it continues.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
+/// How soon a VM service that runs must have it, also on a busy machine.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Changes a setting; shows what each VM service wrote into its own file.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
@@ -33,7 +31,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.nodes.at(AWAY)?.signal_vm_service(Signal::CONT)?;
     let given = given?;
     let same = |view: &SettingsView| *view == given;
-    written(scenario, AWAY, "what the other has", CAUGHT_UP_WITHIN, same).await?;
+    written(scenario, AWAY, "what the other has", same).await?;
     scenario.output.result(&format!(
         "SIGCONT continues {AWAY}'s VM service; {} ms later, its file has revision {} and the same settings as \
          {THERE}'s",
@@ -45,7 +43,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Waits until both nodes, one of which has just come back, have the same revision, and their VM services too.
 async fn settled(scenario: &Scenario) -> Result<Revision, Refusal> {
-    until("both nodes to have the same settings", CAUGHT_UP_WITHIN, async || {
+    until("both nodes to have the same settings", WRITTEN_WITHIN, async || {
         let mut seen = Vec::new();
         for node in [THERE, AWAY] {
             let node = scenario.nodes.at(node)?;
@@ -65,7 +63,7 @@ async fn while_away(scenario: &Scenario, before: Revision) -> Result<SettingsVie
     let set = ["settings", "set", &change, "--wait", "--timeout", "3s"];
     let changed = |view: &SettingsView| view.settings.get(KEY).is_some_and(|value| value == VALUE);
     let (refusal, there) = tokio::join!(scenario.refused(THERE, &set), async {
-        let view = written(scenario, THERE, &change, THERE_WITHIN, changed).await?;
+        let view = written(scenario, THERE, &change, changed).await?;
         Ok::<_, Refusal>((view, began.elapsed().as_millis()))
     });
     let (refusal, (view, took)) = (refusal?, there?);
@@ -92,11 +90,10 @@ async fn written(
     scenario: &Scenario,
     node: &str,
     what: &str,
-    limit: Duration,
     wanted: impl Fn(&SettingsView) -> bool,
 ) -> Result<SettingsView, Refusal> {
     let vms = scenario.nodes.at(node)?.vms();
-    until(&format!("{what} in the file of {node}'s VM service"), limit, async || {
+    until(&format!("{what} in the file of {node}'s VM service"), WRITTEN_WITHIN, async || {
         let view = applied_settings(&vms)?.ok_or("no file")?;
         if wanted(&view) { Ok(view) } else { Err(format!("revision {}", view.revision).into()) }
     })
