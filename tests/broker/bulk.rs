@@ -16,24 +16,30 @@ fn a_copy_at_full_speed_keeps_neither_settings_nor_the_owner_waiting() {
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
     let (p1, r1) = (p.first(), r.first());
-    let folder = VmFolder::new("bulk").disk("vda", DISK, 1).create_in(&p1.vm_path()).unwrap();
-    write(&folder.join("vda.raw"), &noise(DISK, 1), 0);
-    found(p1, "bulk");
     let owners = || [p1, r1].map(|node| node.cli(["broker", "status"])["term"].clone());
     let before = owners();
-    p1.cli(["vm", "enable", "bulk", "--to", R_CAP, "--frequency", "30"]);
     let mut decisions = 0;
-    while p1.cli(["vm", "show", "bulk"])["state"] != "replicating" {
-        // Each has to be agreed upon, told to the VM service of every node, and acknowledged.
-        for node in [r1, p1] {
-            node.cli(["settings", "set", &format!("maximum_active_transfers={}", 3 + decisions % 2), "--wait"]);
+    // Further copies, where the commands are slow beside one.
+    for name in ["first", "second", "third"] {
+        let folder = VmFolder::new(name).disk("vda", DISK, 1).create_in(&p1.vm_path()).unwrap();
+        write(&folder.join("vda.raw"), &noise(DISK, 1), 0);
+        found(p1, name);
+        p1.cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]);
+        while p1.cli(["vm", "show", name])["state"] != "replicating" {
+            // Each has to be agreed upon, told to the VM service of every node, and acknowledged.
+            for node in [r1, p1] {
+                node.cli(["settings", "set", &format!("maximum_active_transfers={}", 3 + decisions % 2), "--wait"]);
+            }
+            let nodes = r1.cli(["node", "list"]);
+            assert!(nodes.as_array().unwrap().iter().all(|node| node["state"] != "down"), "{nodes}");
+            decisions += 1;
         }
-        let nodes = r1.cli(["node", "list"]);
-        assert!(nodes.as_array().unwrap().iter().all(|node| node["state"] != "down"), "{nodes}");
-        decisions += 1;
+        goes_on(r1, name);
+        if decisions >= DECISIONS {
+            break;
+        }
     }
-    assert!(decisions >= DECISIONS, "{decisions} in all: the copy was too quick to show anything");
-    println!("{decisions} settings in each cluster while the copy went on");
+    assert!(decisions >= DECISIONS, "{decisions} in all: the copies were too quick to show anything");
+    println!("{decisions} settings in each cluster while a copy went on");
     assert_eq!(owners(), before, "an owner was changed");
-    goes_on(r1, "bulk");
 }

@@ -134,20 +134,22 @@ fn a_change_set_that_is_cut_off_goes_on_where_it_was_durable() {
             let sent = traffic(counting).0 - before;
             if sent >= LARGE / 2 { Ok(()) } else { Err(sent.to_string()) }
         });
-        let point = number(&shown(p1).unwrap()["sent_point"]["point"]);
+        // Slowly while the other side is away: what goes into a dead connection counts as sent.
+        let point = number(&p1.cli(["vm", "set", WORK, "--limit", "0.1"])["sent_point"]["point"]);
         let node = cluster.first();
         node.kill_agent();
         cluster.start_agents();
         node.wait_ready();
         crate::stage::owner(node);
+        eventually(LONG, "the holder to have a session", || traffic(r1).1 > 0);
         p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
         eventually(LONG, &format!("point {point}, which was cut off at the {who}"), || match newest(r1, WORK) {
             Ok(newest) if newest >= point => Ok(()),
             other => Err(format!("{other:?}")),
         });
+        goes_on(r1, WORK);
         let sent = traffic(counting).0 - before;
         assert!((LARGE..LARGE + AGAIN).contains(&sent), "{sent} bytes for {LARGE}, cut off at the {who}");
-        goes_on(r1, WORK);
         same(&r, &disk, who);
     }
 }

@@ -9,8 +9,8 @@ use crate::lean::{noise, write};
 use crate::stage::{LONG, R_CAP, SOON, found, goes_on, join_up, number, primaries, replicas};
 
 const MIB: u64 = 1 << 20;
-/// The disk, all noise: at the first limit it takes eight seconds.
-const DISK: u64 = 8 * MIB;
+/// The disk, all noise: at the first limit it takes half a minute.
+const DISK: u64 = 32 * MIB;
 /// Mbit/s, and the same in bytes a second.
 const LIMIT: (&str, f64) = ("8", 1e6);
 /// What is measured: less than half of the disk, after what may be caught up at first.
@@ -43,8 +43,10 @@ fn a_limit_is_neither_ignored_nor_too_tight_and_is_followed_in_the_middle_of_a_c
     let (p1, p2, r1) = (p.node("p1"), p.node("p2"), r.first());
     put(p1, "slow", 1);
     p1.cli(["vm", "enable", "slow", "--to", R_CAP, "--frequency", "30", "--limit", LIMIT.0]);
-    let first = wire(p1, "slow", MIB);
+    wire(p1, "slow", MIB);
+    // Before the question: the bytes are counted some time before the answer is there.
     let begun = Instant::now();
+    let first = wire(p1, "slow", MIB);
     let last = wire(p1, "slow", first + PART);
     let (took, ideal) = (begun.elapsed(), Duration::from_secs_f64((last - first) as f64 / LIMIT.1));
     // Looked at from outside, through commands: what is held to 5 % in virtual time is seen roughly here.

@@ -41,9 +41,8 @@ fn a_holder_that_dies_within_the_initial_copy_is_replaced_at_once() {
     // The wait for a node that has the only copy stays at 15 minutes.
     r.first().cli(["settings", "set", "node_down_after=2s"]);
     put(&workload(WORK), p.first());
-    // Disks are read while the VM runs, but no instant can be taken: nothing can be acknowledged.
-    p.first().stop_vm_service();
-    p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "4"]);
+    // At 1 Mbit/s the copy takes more than four minutes: nothing is acknowledged.
+    p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "4", "--limit", "1"]);
     let lost = holder(r.first(), WORK);
     let left = if lost == "r1" { "r2" } else { "r1" };
     let (lost, left) = (r.node(&lost), r.node(left));
@@ -55,7 +54,7 @@ fn a_holder_that_dies_within_the_initial_copy_is_replaced_at_once() {
     let epoch = number(&left.cli(["vm", "locate", WORK])["epoch"]);
     assert_eq!(left.cli(["point", "list", WORK]), Value::Array(Vec::new()));
     lost.lose();
-    p.first().continue_vm_service();
+    p.first().cli(["vm", "set", WORK, "--limit", "unlimited"]);
 
     let at = eventually(LONG, "the replica to get another home", || {
         let at = left.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;

@@ -98,7 +98,7 @@ fn stands(node: &Node, state: &str, health: &str) -> Value {
 
 /// What was on its way may still land; then the newest point stays what it is.
 fn quiet(r: &Cluster) -> u64 {
-    let (mut last, mut looks) = (newest(r.first(), WORK).unwrap(), 0);
+    let (mut last, mut looks) = (0, 0);
     eventually(LONG, "no more points", || {
         let now = newest(r.first(), WORK)?;
         looks = if now == last { looks + 1 } else { 0 };

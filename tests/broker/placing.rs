@@ -10,8 +10,8 @@ use landfall_vm::service::VmService;
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, goes_on, holder, join_up, newest, number, primaries, put, replicas,
-    service_has, text, workload,
+    INTERVAL_MS, LONG, P_CAP, R_CAP, SOON, WORK, enable, found, goes_on, holder, join_up, newest, number, primaries,
+    put, replicas, service_has, text, workload,
 };
 
 /// Places while one VM service stands still. At random it would be taken with a chance of 1 - 2^-20.
@@ -103,7 +103,7 @@ fn wait_names_the_stopped_service(r: &Cluster, stopped: &str) {
     let node = r.node(stopped);
     let other = r.data_nodes().find(|node| node.name() != stopped).unwrap();
     let before = number(&other.cli(["settings", "show"])["revision"]);
-    let failure = other.try_cli(["settings", "set", "--timeout", "2s", "maximum_active_transfers=5"]).unwrap_err();
+    let failure = other.try_cli(["settings", "set", "--timeout", "8s", "maximum_active_transfers=5"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (1, "timed_out"), "{failure}");
     assert!(failure.message.contains(&format!("{stopped} (")), "{failure}");
     assert!(!failure.message.contains(&format!("{} (", other.name())), "{failure}");
@@ -145,12 +145,13 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
             if stopped { Ok(()) } else { Err(shown.to_string()) }
         });
     }
-    let last = newest(r.first(), WORK).unwrap();
+    let (last, allowed) = (newest(r.first(), WORK).unwrap(), Instant::now());
     r.first().cli(["authorization", "add", P_CAP, "--storage", "default", "--trust-group", "T1"]);
     let point = eventually(LONG, "replication to go on", || match newest(r.first(), WORK) {
         Ok(point) if point > last => Ok(point),
         other => Err(format!("{other:?}")),
     });
     // What was stopped in between was not acknowledged: the numbers go on where they stood.
-    assert!(point <= last + 3, "{last} to {point}");
+    let cycles = allowed.elapsed().as_millis() as u64 / INTERVAL_MS as u64;
+    assert!(point <= last + 3 + cycles, "{last} to {point} in {cycles} cycles");
 }

@@ -31,7 +31,8 @@ fn every_listed_point_is_an_instant_and_the_newest_is_the_stopped_vms_disks() {
         if last["consistency"] == "off" { Ok(number(&last["point"])) } else { Err(last.to_string()) }
     });
     let to = r.folder().join("off");
-    export(r.first(), WORK, Some(off), &to).unwrap();
+    // A stopped VM gets further points, which push that one out.
+    assert!(number(&export(r.first(), WORK, None, &to).unwrap()["point"]) >= off);
     assert_eq!(hashes(&to), hashes(&folder));
     assert!(check(r.first(), &to) >= earlier);
 }

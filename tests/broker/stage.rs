@@ -28,11 +28,12 @@ pub const P_CAP: &str = "p-broker-cap.contoso.test";
 pub const WORK: &str = "VirtualMachine_Workload";
 
 /// Change sets are due this often.
-const INTERVAL_MS: i64 = 300;
+pub const INTERVAL_MS: i64 = 300;
 /// Where the guest writes: in the hole that the harness leaves in the second MiB of every disk.
 const GUEST_OFFSET: u64 = 1 << 20;
-/// How much of each disk it writes, over and over.
-const GUEST_LENGTH: u64 = 128 << 10;
+/// How much of each disk it writes, over and over. Little, because each change set carries all of it: a bound on the
+/// bytes that are sent would be one on time.
+const GUEST_LENGTH: u64 = 16 << 10;
 /// The disks' sizes. The second does not end with a block of any size that is used.
 pub const DISKS: [(&str, u64); 2] = [("vda", 64 << 20), ("vdb", (4 << 20) + 3 * 512)];
 
@@ -156,6 +157,12 @@ pub fn goes_on(node: &Node, vm: &str) -> u64 {
         });
     }
     last
+}
+
+/// Pauses the workload at the replica's site, and waits for its sender: a change set that had arrived whole still lands.
+pub fn pause_at(replica: &Node, primary: &Node) {
+    replica.cli(["vm", "pause", WORK]);
+    eventually(LONG, "the sender to meet the pause", || primary.cli(["vm", "show", WORK])["state"] == "suspended");
 }
 
 /// Where `node` says that the replica is received.

@@ -22,7 +22,7 @@ fn trust_is_given_and_taken_back_and_stops_nothing() {
     // A new cluster reaches its level within seconds.
     assert_eq!(eventually(LONG, "trust", || add("--trusted")), trusted);
     r1.restart_agent();
-    assert_eq!(r1.cli(["authorization", "list"]), json!([trusted]));
+    eventually(LONG, "the trust after a restart", || r1.cli(["authorization", "list"]) == json!([trusted]));
     assert!(r1.call(["authorization", "list", "-o", "table"]).stdout.trim_end().ends_with("yes"));
     goes_on(r1, WORK);
     assert_eq!(add("--untrusted").unwrap(), before[0]);

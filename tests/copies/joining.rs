@@ -69,22 +69,23 @@ fn a_joiner_added_while_a_change_set_is_in_flight_has_it_though_its_answer_is_lo
     control[held.name()].lose_from(owner);
     control[owner.name()].leave_unanswered(held);
     data[held.name()].heal();
-    eventually(SOON, "the joiner to be in the set, as the owner and the joiner know", || {
-        let seen = (members(owner)?.len(), members(joiner)?.len());
-        if seen == (2, 2) { Ok(()) } else { Err(format!("{seen:?}")) }
+    // The owner is not asked: it would wait for the holder for most of the time in which that still acknowledges.
+    eventually(SOON, "the joiner to be in the set", || match members(joiner) {
+        Ok(members) if members.len() == 2 => Ok(()),
+        other => Err(format!("{other:?}")),
     });
-    assert_eq!(members(held), Ok(vec![held.name().to_owned()]), "the holder has not heard of it");
     let before = told();
     // What the holder acknowledges now is what the schedule is about.
     eventually(SOON, "a point that is acknowledged meanwhile", || {
         let now = told();
         if now > before { Ok(()) } else { Err(now.to_string()) }
     });
+    assert_eq!(members(held), Ok(vec![held.name().to_owned()]), "the holder has not heard of it");
+    assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "nobody has left the set");
     held.lose();
     let acknowledged = told();
     // What the primary would send next must not hide what is missing.
     p.first().stop_agent();
-    assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "nobody has left the set");
     stage.lines.heal();
 
     held_by(owner, joiner.name());

@@ -44,7 +44,7 @@ fn second_copy_lagging_when_the_holder_dies() {
     held.start();
     held.wait_ready();
     in_sync(second, 2);
-    assert!(newest(second, WORK).unwrap() > alone);
+    assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) > alone);
     goes_on(second, WORK);
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
@@ -90,7 +90,7 @@ fn a_returning_old_holder_while_a_new_one_is_seeding() {
     held.wait_ready();
     let back = held_by(second, held.name());
     assert!(number(&back["epoch"]) > number(&seeding["epoch"]));
-    assert!(newest(second, WORK).unwrap() >= told);
+    assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) >= told);
     p.first().continue_agent();
     in_sync(second, 2);
     goes_on(second, WORK);

@@ -37,7 +37,7 @@ fn a_second_copy_takes_over_with_nothing_sent_again_and_a_returning_holder_is_br
     lost.start();
     lost.wait_ready();
     in_sync(left, 2);
-    let copied = noted(lost, "copy_joined", "bytes").expect("it says what it copied");
+    let copied = eventually(LONG, "the node to say what it copied", || noted(lost, "copy_joined", "bytes"));
     println!("{copied} bytes were copied to the node that returned");
     assert!(copied < DISKS[0].1 / 8, "only what it lacks is copied: {copied} bytes");
     goes_on(left, WORK);

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{LONG, WORK, failover, goes_on, guests, node_of, refused, replicated, run_images, twice, workload};
+use crate::stage::{
+    LONG, WORK, failover, goes_on, guests, node_of, pause_at, refused, replicated, run_images, twice, workload,
+};
 
 /// Where the guest never writes, and how much of it is looked for in the replica's files.
 const STILL: std::ops::Range<usize> = 5000..5064;
@@ -34,10 +36,10 @@ fn spoil(node: &Node, disk: &Path) {
 }
 
 /// A replica on two nodes that takes nothing new; the node that holds it, and the other one.
-fn standing_still(r: &Cluster) -> (&Node, &Node) {
+fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     let r1 = r.first();
     twice(r1);
-    r1.cli(["vm", "pause", WORK]);
+    pause_at(r1, p.first());
     eventually(LONG, "every point to be on both", || {
         let points = r1.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
         let both = |point: &serde_json::Value| point["copies"].as_array().is_some_and(|nodes| nodes.len() == 2);
@@ -69,7 +71,7 @@ fn known_while_alone(held: &Node, other: &Node) {
 #[test]
 fn a_damaged_point_is_repaired_before_it_runs_or_runs_where_it_is_whole() {
     let (r, p, disks) = replicated(&["r1", "r2"]);
-    let (held, other) = standing_still(&r);
+    let (held, other) = standing_still(&r, &p);
 
     // Nobody knows of it: it is found while the disks are copied.
     spoil(held, &disks);
@@ -101,7 +103,7 @@ fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
     let (r, p, disks) = replicated(&["r1"]);
     let r1 = r.first();
     goes_on(r1);
-    r1.cli(["vm", "pause", WORK]);
+    pause_at(r1, p.first());
     spoil(r1, &disks);
     assert_eq!(r1.try_cli(["point", "verify", WORK, "--timeout", "50s"]).unwrap_err().code, "damaged");
     refused(r1, &["test", WORK], "damaged");
@@ -120,8 +122,8 @@ fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
 
 #[test]
 fn the_weekly_reading_finds_a_bit_that_the_disk_has_flipped_and_repairs_it() {
-    let (r, _p, folder) = replicated(&["r1", "r2"]);
-    let (_, other) = standing_still(&r);
+    let (r, p, folder) = replicated(&["r1", "r2"]);
+    let (_, other) = standing_still(&r, &p);
     other.end_agent();
     spoil(other, &folder);
     // A disk that rots changes no stamp either.

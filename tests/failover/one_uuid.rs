@@ -3,7 +3,8 @@
 use landfall_kit::process::{Cluster, eventually, pair};
 
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, WORK, authorize, goes_on, points, quick, records_of_point, replicated, runs, workload,
+    LANDFALL, LONG, R_CAP, WORK, authorize, goes_on, pause_at, points, quick, records_of_newest, records_of_point,
+    replicated, runs, workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
@@ -31,7 +32,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
         assert_eq!(after[field], before[field], "{field}");
     }
     goes_on(r1);
-    assert!(records_of_point(&r, *points(r1).unwrap().last().unwrap()) > 0, "the first one's disks are restored");
+    assert!(records_of_newest(&r) > 0, "the first one's disks are restored");
     goes_on(r1);
 
     // It has moved: what the remedy says helps, and the points that stay are those that were there.
@@ -40,11 +41,9 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     let failure = takes_over(&["--recovery-points", "4"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "primary_still_sends"), "{failure}");
     assert!(failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
-    r1.cli(["vm", "pause", WORK]);
+    pause_at(r1, p1);
     let failure = takes_over(&[]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
-    // A change set that had arrived whole still becomes a point.
-    eventually(LONG, "the sender to meet the pause", || p1.cli(["vm", "show", WORK])["state"] == "suspended");
     let kept = points(r1).unwrap();
     let last = *kept.last().unwrap();
     takes_over(&["--recovery-points", "4"]).unwrap();

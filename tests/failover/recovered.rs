@@ -129,6 +129,7 @@ fn a_survivor_that_knows_nothing_of_a_hand_over_waits_for_an_operator() {
     assert_eq!((status(p1)["right_to_run"].as_bool(), guests(left)), (Some(true), 0));
     // What the survivor did not have is sent anew.
     goes_on(left);
+    assert_eq!(p1.kill_with_argument("write"), 1);
     assert!(records(p1, &folder) >= last);
 }
 

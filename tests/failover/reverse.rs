@@ -4,9 +4,10 @@ use std::fs;
 
 use landfall_kit::process::{Node, eventually};
 
+use crate::site::sites;
 use crate::stage::{
-    DISKS_BYTES, LONG, R_CAP, WORK, at_step, authorize, failover, goes_on, guests, insist, is, points, records,
-    refused, replicated, run_images, runs, status,
+    DISKS_BYTES, LONG, R_CAP, WORK, at_step, authorize, enable, failover, goes_on, guests, insist, is, points, records,
+    refused, replicated, run_images, runs, status, workload,
 };
 
 /// Waits until both sides were compared, and says how much has crossed the line since the sender has begun.
@@ -78,9 +79,13 @@ fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
 
 #[test]
 fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
-    let (r, p, _) = replicated(&["r1"]);
+    // Later change sets do not stay, so they cannot push that point out.
+    let (r, p) = sites(&["r1"], "point_interval_ms = 900000");
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    workload("").create_in(&p1.vm_path()).unwrap();
+    runs(p1);
+    enable(&p, &["--timeout", "55s"]);
+    goes_on(r1);
     let newest = || r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap().clone();
     let before = newest();
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
@@ -161,7 +166,7 @@ fn a_reversal_that_keeps_failing_is_a_finding_at_both_sites_until_its_cause_is_g
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     // The replica's folder cannot be made.
-    let in_the_way = p1.storage_path().join(crate::stage::workload("").uuid().to_string());
+    let in_the_way = p1.storage_path().join(workload("").uuid().to_string());
     fs::write(&in_the_way, "").unwrap();
     failover(r1, &["reverse", WORK]).unwrap();
     let is_found = |node: &Node| {

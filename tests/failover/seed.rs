@@ -5,7 +5,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Node, eventually};
 
-use crate::stage::{LONG, WORK, enable, goes_on, paired, records, records_of_point, workload};
+use crate::stage::{LONG, WORK, enable, goes_on, paired, records, records_of_newest, workload};
 
 fn seed(node: &Node, verb: &str, vm: &str, folder: &Path) -> Result<serde_json::Value, landfall_kit::process::Failure> {
     node.try_cli(["vm", "seed", verb, vm, &folder.display().to_string()])
@@ -65,7 +65,7 @@ fn a_seed_is_carried_and_only_what_changed_since_crosses_the_line() {
     let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
     r.node(&holder).restart_agent();
     p1.cli(["vm", "resume", WORK]);
-    let point = goes_on(r1);
+    goes_on(r1);
     let shown = eventually(LONG, "the comparison to be shown", || {
         let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         if shown["compared"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
@@ -74,7 +74,8 @@ fn a_seed_is_carried_and_only_what_changed_since_crosses_the_line() {
     assert!(wire < disks / 5, "{wire} bytes on the wire for {disks} of disks");
     println!("a seed of {disks} bytes was carried; {wire} bytes crossed the line since");
     assert_eq!(shown["compared"]["code"], "unfinished", "{shown}");
-    assert!(records_of_point(&r, point) > 0 && records(p1, &folder) > 0);
+    assert_eq!(p1.kill_with_argument("write"), 1);
+    assert!(records_of_newest(&r) > 0 && records(p1, &folder) > 0);
     refused(r1, "import", WORK, &carried, (3, "has_points"));
 }
 

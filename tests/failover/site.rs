@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair}
 use serde_json::{Value, json};
 
 use crate::fate::Fate;
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
+use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
 
 /// The VMs in boot order, each with the pause of its guest, by which its process is known.
 const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
@@ -34,7 +34,7 @@ pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
 }
 
 fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
-    let guest = [LANDFALL, "guest", "write", "--offset", "1048576", "--length", "131072", "--pause-us", pause];
+    let guest = [LANDFALL, "guest", "write", "--offset", GUEST_OFFSET, "--length", GUEST_LENGTH, "--pause-us", pause];
     let vm = VmFolder::new(name).disk("vda", 2 << 20, 1).disk("vdb", 2 << 20, 2);
     vm.command([wrapper, &guest, &["--disk", "vda.raw", "--disk", "vdb.raw"]].concat())
         .create_in(&node.vm_path())
@@ -175,7 +175,7 @@ fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
 
 #[test]
 fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
-    let (r, p) = sites(&["r1"], "minute_ms = 1500");
+    let (r, p) = sites(&["r1"], "minute_ms = 4000");
     let (r1, p1) = (r.first(), p.first());
     // The VM that stops last takes ten seconds for it, in which none is handed over.
     let folders = protected(&r, &p, &["/usr/bin/env", "--ignore-signal=TERM"]);
@@ -207,7 +207,7 @@ fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
     let asked = || p1.try_cli(["site", "failback", "--yes", "--force"]).unwrap_err().code;
     eventually(LONG, "home to be refused", || asked() == "only_from_away");
     assert_eq!(r1.try_cli(["site", "cancel"]).unwrap_err().code, "not_confirmed");
-    // The run waits five of its short minutes for a VM, which is about what the slow one takes.
+    // The run waits five of its short minutes for the slow VM.
     let cancelled = r1.call(["site", "cancel", "--yes", "-o", "json"]);
     let have_stopped = cancelled.code == Some(0) && VMS.map(|(_, pause)| running(&r, pause)) == [0; 3];
     assert!(have_stopped || (cancelled.code == Some(1) && cancelled.stderr.contains("still_stopping")), "{cancelled}");

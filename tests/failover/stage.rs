@@ -16,9 +16,11 @@ pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 
 pub const R_CAP: &str = "r-broker-cap.contoso.test";
 pub const P_CAP: &str = "p-broker-cap.contoso.test";
-/// Where the guest writes on each disk, and how much of it, over and over.
-const GUEST_OFFSET: &str = "1048576";
-const GUEST_LENGTH: &str = "131072";
+/// Where the guest writes on each disk.
+pub const GUEST_OFFSET: &str = "1048576";
+/// How much it writes there, over and over. Little, because each change set carries all of it: a bound on the bytes that
+/// are sent would be one on time.
+pub const GUEST_LENGTH: &str = "16384";
 /// The bytes of all disks.
 pub const DISKS_BYTES: u64 = (20 << 20) + 3 * 512;
 /// The disks and their sizes.
@@ -135,6 +137,12 @@ pub fn goes_on(node: &Node) -> u64 {
     last
 }
 
+/// Pauses the workload at the replica's site, and waits for its sender: a change set that had arrived whole still lands.
+pub fn pause_at(replica: &Node, primary: &Node) {
+    replica.cli(["vm", "pause", WORK]);
+    eventually(LONG, "the sender to meet the pause", || primary.cli(["vm", "show", WORK])["state"] == "suspended");
+}
+
 /// `failover status` at a node.
 pub fn status(node: &Node) -> Value {
     node.cli(["failover", "status", WORK])
@@ -176,6 +184,13 @@ pub fn records(node: &Node, folder: &Path) -> u64 {
 pub fn records_of_point(cluster: &Cluster, point: u64) -> u64 {
     let to = cluster.folder().join(format!("point-{point}"));
     cluster.first().cli(["point", "export", WORK, "--point", &point.to_string(), &to.display().to_string()]);
+    records(cluster.first(), &to)
+}
+
+/// The same of the newest point. One that is named may be gone by then, while cycles run.
+pub fn records_of_newest(cluster: &Cluster) -> u64 {
+    let to = cluster.folder().join("point-newest");
+    cluster.first().cli(["point", "export", WORK, &to.display().to_string()]);
     records(cluster.first(), &to)
 }
 

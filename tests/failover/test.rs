@@ -3,8 +3,8 @@
 use landfall_kit::process::eventually;
 
 use crate::stage::{
-    LONG, WORK, failover, goes_on, guests, node_of, records, records_of_point, refused, replicated, run_images, runs,
-    status,
+    LONG, R_CAP, WORK, failover, goes_on, guests, node_of, paired, records, records_of_newest, refused, replicated,
+    run_images, runs, status, workload,
 };
 
 #[test]
@@ -14,8 +14,7 @@ fn a_test_runs_from_its_point_while_replication_goes_on_and_leaves_nothing() {
     let plan = failover(r1, &["test", WORK, "--dry-run"]).unwrap();
     assert_eq!((plan["blockers"].as_array().unwrap().len(), status(r1)["step"].as_str()), (0, Some("none")), "{plan}");
     assert!(plan["loss_seconds"].is_u64() && plan["command"][1] == "guest", "{plan}");
-    let point = goes_on(r1);
-    let before = records_of_point(&r, point);
+    let before = records_of_newest(&r);
 
     let failure = failover(r1, &["test", WORK, "--point", "999999"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "not_found"), "{failure}");
@@ -54,4 +53,19 @@ fn a_test_runs_from_its_point_while_replication_goes_on_and_leaves_nothing() {
     goes_on(r1);
     let failure = failover(r1, &["test", WORK, "--stop"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "no_failover"), "{failure}");
+}
+
+#[test]
+fn the_newest_point_is_exported_verified_and_tested_while_each_change_set_replaces_it() {
+    let (r, p, _) = paired(&["r1", "r2"], &workload(""));
+    p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "0", "--timeout", "55s"]);
+    for (round, node) in r.nodes().iter().cycle().take(6).enumerate() {
+        let to = r.folder().join(format!("round-{round}"));
+        node.cli(["point", "export", WORK, &to.display().to_string()]);
+        records(node, &to);
+        node.cli(["point", "verify", WORK, "--timeout", "50s"]);
+        let begun = failover(node, &["test", WORK, "--timeout", "50s"]).unwrap();
+        assert_eq!(begun["step"], "running", "{begun}");
+        failover(node, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
+    }
 }

@@ -100,8 +100,12 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     doctor(p1, "opt/a/b", false);
     doctor(r1, &format!("landfall authorization add {P_CAP} --trusted"), true);
     for (node, verb) in [(p1, "planned"), (r1, "unplanned")] {
-        let warnings = node.call(["failover", verb, MAIL, "--dry-run"]).stdout;
-        assert!(warnings.contains("no network 'office'") && warnings.contains("devices/channel"), "{warnings}");
+        // They are left out while the holder's VM service is slow.
+        eventually(LONG, "the rehearsal's warnings", || {
+            let warnings = node.call(["failover", verb, MAIL, "--dry-run"]).stdout;
+            let has_both = warnings.contains("no network 'office'") && warnings.contains("devices/channel");
+            if has_both { Ok(()) } else { Err(warnings) }
+        });
     }
 
     // A test has a disk that only the running VM has, and says why it does not start.

@@ -37,7 +37,7 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
     assert!(!system.ping(away, AWAY), "a test is on no network");
-    assert!(system.ping(home, HOME), "the primary runs on");
+    eventually(LONG, "the primary to answer beside its test", || system.ping(home, HOME));
     goes_on(r1);
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
     let left = away.virsh(&["list", "--all", "--name"]);

@@ -144,6 +144,12 @@ async function theNight(home, away, switchPower) {
   await inspect(away, "failed-over");
 
   switchPower();
+  // The agent answers before its VM service has said which old copies run, which would block the plan.
+  await away.evaluate(async () => {
+    const [{ ask }, { pause }] = await Promise.all([import("./agent.js"), import("./elements.js")]);
+    const isFree = () => ask("site/runs", "POST", { goal: "failback", dry_run: true }).then(run => run.blockers.length === 0, () => false);
+    for (const end = Date.now() + 90_000; Date.now() < end && !(await isFree()); ) await pause(0.2);
+  });
   await press(away, "Bring it home…");
   await confirm(away, "Bring it home", HOME);
   await sees(home, "The failback of 4 VMs is under way");

@@ -51,40 +51,26 @@ async fn agent(folder: &Path, name: &str, service: Arc<Tracked>) -> Agent {
     agent
 }
 
-/// Waits until the newest point at `agent` has the content `root`.
-async fn replicated(agent: &Agent, root: Root, what: &str) {
-    let (begun, vm) = (Instant::now(), tracked::vm().id);
-    loop {
-        let points = agent.point_list(vm.into()).await;
-        let newest = points.as_ref().ok().and_then(|points| points.iter().max_by_key(|point| point.point));
-        if newest.is_some_and(|point| point.root.0 == root) {
-            return;
-        }
-        assert!(begun.elapsed() < DEADLINE, "{what}: {points:?}");
+/// Looks until `look` is ok.
+async fn until(what: &str, look: impl AsyncFn() -> Result<(), String>) {
+    let begun = Instant::now();
+    while let Err(last) = look().await {
+        assert!(begun.elapsed() < DEADLINE, "{what}: {last}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Enables replication as soon as the other side can take the VM.
-async fn enabled(agent: &Agent, request: &VmEnable) {
-    let begun = Instant::now();
-    while let Err(refusal) = agent.vm_enable(tracked::vm().id.into(), request.clone()).await {
-        assert!(begun.elapsed() < DEADLINE, "{refusal}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+fn holds(is_so: bool, seen: impl std::fmt::Debug) -> Result<(), String> {
+    if is_so { Ok(()) } else { Err(format!("{seen:?}")) }
 }
 
-/// Waits until `reason` is the first reason for the VM's health.
-async fn says(agent: &Agent, reason: &str) {
-    let begun = Instant::now();
-    loop {
-        let reasons = agent.vm_show(tracked::vm().id.into()).await.unwrap().status.health_reasons;
-        if reasons.first().is_some_and(|first| first == reason) {
-            return;
-        }
-        assert!(begun.elapsed() < DEADLINE, "{reasons:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+/// Waits until the newest point at `agent` has the content `root`.
+async fn replicated(agent: &Agent, root: Root, what: &str) {
+    until(what, async || {
+        let points = agent.point_list(tracked::vm().id.into()).await.map_err(|refusal| refusal.to_string())?;
+        holds(points.iter().max_by_key(|point| point.point).is_some_and(|point| point.root.0 == root), &points)
+    })
+    .await;
 }
 
 /// How often sending has failed.
@@ -105,16 +91,20 @@ async fn story(folder: &Path) {
     let entry = json!({ "primary": "p.test", "storage": "default", "trust_group": "DEFAULT" });
     r.authorization_add(serde_json::from_value::<Authorization>(entry).unwrap()).await.unwrap();
     let vm = tracked::vm().id;
-    while !p.vm_list().await.unwrap().iter().any(|known| known.uuid == vm) {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 
     // The guest writes while its disk is copied. Another program holds the copy up, which is said.
     hypervisor.write_during_next_instant(5 << 20, 77);
     let enable: VmEnable = serde_json::from_value(json!({ "to": "r.test", "frequency_seconds": 30 })).unwrap();
     hypervisor.be_busy(1, u32::MAX);
-    enabled(&p, &enable).await;
-    says(&p, "the VM is being migrated").await;
+    until("the VM to be enabled", async || {
+        p.vm_enable(vm.into(), enable.clone()).await.map(drop).map_err(|refusal| refusal.to_string())
+    })
+    .await;
+    until("the reason for the wait", async || {
+        let reasons = p.vm_show(vm.into()).await.unwrap().status.health_reasons;
+        holds(reasons.first().is_some_and(|first| first == "the VM is being migrated"), &reasons)
+    })
+    .await;
     hypervisor.be_busy(0, 0);
     replicated(&r, hypervisor.root(), "the first copy").await;
     assert!(hypervisor.asked().iter().any(|asked| asked.known), "the last instant brings what was written meanwhile");
@@ -132,11 +122,8 @@ async fn story(folder: &Path) {
     let failed = failures(&p).await;
     hypervisor.be_busy(0, 1);
     // Before the write: on a loaded machine, writing and hashing the disk can take longer than the patience lasts.
-    let (begun, granted) = (Instant::now(), hypervisor.asked().len());
-    while hypervisor.asked().len() == granted {
-        assert!(begun.elapsed() < DEADLINE, "no instant after a busy time");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let granted = hypervisor.asked().len();
+    until("an instant after a busy time", async || holds(hypervisor.asked().len() > granted, granted)).await;
     assert_eq!(failures(&p).await, failed);
     hypervisor.write(9 << 20, 4);
     replicated(&r, hypervisor.root(), "after a busy time").await;
