@@ -1,6 +1,9 @@
 //! `landfall demo --libvirt`, which checks its own steps, and what a host without libvirt is told.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::guest::{PACKAGES, System};
 use crate::site::outcome;
@@ -19,6 +22,33 @@ fn the_demo_holds_with_a_real_guest_and_leaves_nothing_behind() {
     println!("{told}");
     assert!(told.contains("bytes from 10.77.0.60") && told.contains("\n4. "));
     assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    assert_eq!(crate::hosts::processes_of(crate::machine::path(folder.path())), [""; 0]);
+}
+
+#[test]
+fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_and_returns() {
+    let test = "the pages of real guests";
+    if landfall_kit::rounds(0, 1) == 0 {
+        return landfall_kit::say_skipped(test, "it belongs to the long form");
+    }
+    if System::made(test).is_none() || !crate::can_run(test) {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let mut demo = Command::new(LANDFALL);
+    demo.args(["demo", "--libvirt", "--web"]).env("TMPDIR", folder.path()).env("LANDFALL_GUEST_SYSTEM", PACKAGES);
+    let mut demo = demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let mut says = |words: &str| lines.by_ref().inspect(|line| println!("{line}")).any(|line| line.contains(words));
+    let is_up = says("(port 80)") && says("Enter cuts the power");
+
+    let mut report = Command::new(LANDFALL);
+    let sockets = folder.path().read_dir().unwrap().map(|own| own.unwrap().path().join("r1/landfall.sock"));
+    let report = outcome(report.arg("--socket").args(sockets).args(["site", "report"]));
+    let is_back = demo.stdin.as_mut().unwrap().write_all(b"\n\n").is_ok() && says("is dead") && says("Enter cuts");
+    kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
+    assert!(demo.wait().unwrap().success() && is_up && is_back);
+    assert_eq!(report.unwrap().matches("data:image/png;base64,iVBOR").count(), 2);
     assert_eq!(crate::hosts::processes_of(crate::machine::path(folder.path())), [""; 0]);
 }
 

@@ -43,7 +43,7 @@ pub struct Demo {
     #[arg(long, conflicts_with_all = ["disk", "fast"])]
     pub libvirt: bool,
     /// Keeps two sites running instead, and prints the addresses of their pages. Enter kills the first site, and starts
-    /// it again. Default: off.
-    #[arg(long, conflicts_with = "libvirt")]
+    /// it again. With --libvirt, the pages also have proofs of boot and screenshots. Default: off.
+    #[arg(long)]
     pub web: bool,
 }

@@ -51,8 +51,8 @@ async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
     };
     let story = async {
         match &lab {
+            _ if asked.web => web::run(&scenario, lab.as_ref()).await,
             Some(lab) => lab.run(&scenario).await,
-            None if asked.web => web::run(&scenario).await,
             None => steps::run(&scenario).await,
         }
     };

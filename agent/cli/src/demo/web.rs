@@ -1,17 +1,27 @@
 //! `landfall demo --web`: two sites that keep running, each with its page.
 
+use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
-use super::scenario::{P_CAP, R_CAP, Scenario};
-use super::steps::clusters;
+use super::libvirt::{LONG, Lab};
+use super::scenario::{P_CAP, R_CAP, Scenario, doing};
+use super::steps::{clusters, site};
+use super::until::until;
 use super::vms::{self, WORKLOAD};
 
-/// Runs until it is dropped.
-pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
+/// Runs until it is dropped. Without a `lab`, the VMs are processes.
+pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> {
     let (output, p1) = (&scenario.output, scenario.nodes.at("p1")?);
-    output.step("Two sites are paired, and one replicates its VMs to the other", set_up(scenario)).await?;
+    match lab {
+        Some(lab) => {
+            lab.set_up(scenario).await?;
+            output.step("A drill starts their copies at the other site", drill(scenario)).await?;
+        }
+        None => output.step("Two sites are paired, and one replicates its VMs to the other", set_up(scenario)).await?,
+    }
+    scenario.run::<Value>("r1", &["settings", "set", "keep_days=14"]).await?;
     for (site, node) in [("Cluster-P runs the VMs:", "p1"), ("Cluster-R keeps their replicas:", "r1")] {
         let page = Page::open(scenario.nodes.at(node)?.client(), 0).await?;
         output.explain(site);
@@ -27,13 +37,18 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     loop {
         output.explain("Enter cuts the power of Cluster-P. Ctrl-C ends the demo and removes everything.");
         presses.recv().await;
-        p1.cut_power()?;
+        lab.map_or_else(|| p1.cut_power(), |lab| lab.cut_home(scenario))?;
         output.explain(
             "Cluster-P is dead. The page of Cluster-R shows that within half a minute. Enter starts it again.",
         );
         presses.recv().await;
-        p1.start()?;
-        p1.answers().await?;
+        match lab {
+            Some(lab) => lab.power_home(scenario).await?,
+            None => {
+                p1.start()?;
+                p1.answers().await?;
+            }
+        }
     }
 }
 
@@ -51,7 +66,6 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
     clusters::pair(scenario).await?;
     clusters::authorize_both(scenario).await?;
     tokio::try_join!(clusters::seen(scenario, "p1", 1, 1), clusters::seen(scenario, "r1", 3, 2))?;
-    scenario.run::<Value>("r1", &["settings", "set", "keep_days=14"]).await?;
     for (vm, order) in [(WORKLOAD, "5"), ("dns", "1"), ("db", "2")] {
         scenario
             .run::<Value>(
@@ -62,4 +76,20 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
         scenario.run::<Value>("p1", &["vm", "set", vm, "--order", order]).await?;
     }
     Ok(())
+}
+
+/// Gives the pages a proof of boot and screenshots.
+async fn drill(scenario: &Scenario) -> Result<(), Refusal> {
+    until("r1 to know the port", LONG, async || {
+        let shown = scenario.show("r1").await?;
+        shown.status.port.map(drop).ok_or_else(|| doing(&shown).into())
+    })
+    .await?;
+    scenario.run::<Value>("r1", &["site", "drill", "--no-wait"]).await?;
+    let run = until("the drill to end", 3 * LONG, async || {
+        let run: RunStatus = scenario.quietly("r1", &["site", "status", "last"]).await?;
+        if run.state == RunState::Running { Err("it runs".into()) } else { Ok(run) }
+    })
+    .await?;
+    site::told(scenario, &run)
 }

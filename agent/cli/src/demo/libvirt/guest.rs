@@ -82,7 +82,7 @@ impl Guest {
   <devices>
     <disk type='file'><driver type='qcow2'/><source file='{folder}{disk}.qcow2'/><target dev='vda' bus='virtio'/></disk>
     <interface type='bridge'><mac address='{mac}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>
-    <controller type='usb' model='none'/><memballoon model='none'/>
+    <video><model type='vga'/></video><controller type='usb' model='none'/><memballoon model='none'/>
   </devices></domain>"
         )
     }

@@ -122,10 +122,11 @@ impl Hosts {
         until("libvirtd to answer", START_MAX, async || Ok(self.virsh(host, &["version"]).await?)).await.map(drop)
     }
 
-    /// Kills the libvirtd of `host` and the QEMU of `vm`.
-    pub fn cut_power(&self, host: &str, vm: &str) -> Result<(), Refusal> {
-        for name in ["libvirtd", &format!("libvirt/qemu/{vm}")] {
-            let file = self.folder.join(format!("{host}/run/{name}.pid"));
+    /// Kills the libvirtd of `host`, and the QEMU of those `vms` that run there.
+    pub fn cut_power(&self, host: &str, vms: &[&str]) -> Result<(), Refusal> {
+        let run = self.folder.join(host).join("run");
+        let guests = vms.iter().map(|vm| run.join(format!("libvirt/qemu/{vm}.pid"))).filter(|file| file.exists());
+        for file in [run.join("libvirtd.pid")].into_iter().chain(guests) {
             let pid = fs::read_to_string(&file).map_err(|error| io(&file, &error))?;
             processes::kill(pid.trim().parse().unwrap_or_default())?;
         }

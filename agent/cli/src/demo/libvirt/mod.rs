@@ -24,7 +24,7 @@ use hosts::Hosts;
 
 const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
 /// How long anything may take with an emulated guest on a busy machine.
-const LONG: Duration = Duration::from_secs(120);
+pub const LONG: Duration = Duration::from_secs(120);
 
 /// The hosts and the guest of this demo.
 #[derive(Debug)]
@@ -51,8 +51,8 @@ pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
 }
 
 impl Lab {
-    /// Runs all steps.
-    pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
+    /// Runs the steps after which the guests are protected.
+    pub async fn set_up(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         output.explain(&format!(
             "Landfall demo: three hosts with a libvirt of their own, in namespaces of this machine, and two emulated Linux \
@@ -60,7 +60,13 @@ impl Lab {
             scenario.nodes.folder().display()
         ));
         output.step("Two sites are paired, and the guests start", self.sites(scenario)).await?;
-        output.step("They are replicated while they write", self.replicate(scenario)).await?;
+        output.step("They are replicated while they write", self.replicate(scenario)).await
+    }
+
+    /// Runs all steps.
+    pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        let output = &scenario.output;
+        self.set_up(scenario).await?;
         output.step("One migrates live, and only its changes are read", self.migrate(scenario)).await?;
         output
             .step("Their site dies, and they start at the other one, in boot order", self.fail_over(scenario))
@@ -113,17 +119,14 @@ impl Lab {
             scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
         }
         scenario.output.explain("QEMU, libvirtd, the agents and the VM services of p1 and p2 are killed.");
-        for (host, vm) in [("p1", DNS), ("p2", WORKLOAD)] {
-            scenario.nodes.at(host)?.kill()?;
-            self.hosts.cut_power(host, vm)?;
-        }
+        self.cut_home(scenario)?;
         site::bring_up(scenario).await?;
         self.ping(scenario, "r1", AWAY).await
     }
 
     async fn home(&self, scenario: &Scenario) -> Result<(), Refusal> {
         scenario.output.explain("p1 and p2 start again.");
-        tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2"))?;
+        self.power_home(scenario).await?;
         site::bring_home(scenario).await?;
         let before = self.count.get();
         let begun = self.follow(scenario, "p2", "r1").await?;
@@ -132,6 +135,19 @@ impl Lab {
         check(disks.contains(&own), || format!("it runs from {disks}"))?;
         scenario.output.result(&format!("it has counted on from {begun}, in {own}"));
         self.ping(scenario, "p2", HOME).await
+    }
+
+    /// Kills everything on the hosts of Cluster-P.
+    pub fn cut_home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        ["p1", "p2"].into_iter().try_for_each(|host| {
+            scenario.nodes.at(host)?.kill()?;
+            self.hosts.cut_power(host, &[DNS, WORKLOAD])
+        })
+    }
+
+    /// Starts the hosts of Cluster-P again.
+    pub async fn power_home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+        tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2")).map(drop)
     }
 
     async fn power_on(&self, scenario: &Scenario, host: &str) -> Result<(), Refusal> {

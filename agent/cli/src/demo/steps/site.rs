@@ -83,7 +83,7 @@ pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Checks that a run has started its VMs in boot order, and prints it.
-fn told(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
+pub fn told(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
     let started = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
     let is_ordered = started().all(|(order, at)| started().all(|(other, then)| order >= other || at <= then));
     check(run.state == RunState::Succeeded && started().count() > 1 && is_ordered, || format!("{run:?}"))?;
