@@ -38,7 +38,7 @@ fn hand_over(from: &Node, here: &Host, there: &Host) {
     there.virsh(&["suspend", MAIL]);
 }
 
-/// A VM whose definition has grown over the years, on a bridge that only its own site has.
+/// A VM whose definition has grown over the years, on a bridge that only its own site has and on two that both have.
 fn define(machine: &Machine<'_>) {
     let file = |name: &str, bytes: usize| path(&machine.file(name, &"\u{1}".repeat(bytes))).to_owned();
     let (kernel, seed, ignition) = (file("kernel", 20_000), file("seed.iso", 65_536), file("ignition", 9 << 20));
@@ -53,10 +53,14 @@ fn define(machine: &Machine<'_>) {
         "<tpm model='tpm-tis'><backend type='emulator' version='2.0'><source type='file' path='{logs}/tpm'/></backend></tpm>"
     );
     let tpm = if has_tpm { tpm.as_str() } else { "" };
+    let adapters = ["br0", "staff"].map(|bridge| {
+        format!("<interface type='bridge'><source bridge='{bridge}'/><model type='virtio'/></interface>")
+    });
+    let adapters = adapters.concat();
     let devices = format!(
         "<disk type='file' device='cdrom'><source file='{seed}'/><target dev='hdc'/></disk>\
          <interface type='bridge'><mac address='{MAC}'/><source bridge='office'/><model type='virtio'/></interface>\
-         <serial type='file'><source path='{logs}/serial.log'/></serial><graphics type='vnc' port='5977' autoport='no'/>\
+         {adapters}<serial type='file'><source path='{logs}/serial.log'/></serial><graphics type='vnc' port='5977' autoport='no'/>\
          {tpm}<channel type='file'><source path='{logs}/channel.log'/><target type='virtio' name='log'/></channel>"
     );
     let more = format!(
@@ -76,6 +80,7 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
         host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);
     }
     for host in site.hosts() {
+        host.run("ip", &["link", "add", "staff", "up", "type", "bridge"]);
         // What swtpm leaves behind stays within each host.
         host.run(
             "sh",
@@ -123,7 +128,11 @@ fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     home.virsh(&["destroy", MAIL]);
     shows(r1, "the disk to go", |shown| !shown["disks"].to_string().contains("vdb"));
 
+    r1.cli(["authorization", "add", P_CAP, "--networks", "br0"]);
+    doctor(r1, "may not join the network 'staff'", true);
     hand_over(p1, home, away);
+    let guests_on = |bridge| away.run("ip", &["-o", "link", "show", "master", bridge]).matches(": vnet").count();
+    assert_eq!(["br0", "staff"].map(guests_on), [1, 0]);
     let there = Element::domain(&away.virsh(&["dumpxml", "--inactive", MAIL])).unwrap();
     assert!(!there.to_string().contains(path(&machine.folder)), "{there}");
     let copies = [&there.all("os/kernel")[0].text, there.all("sysinfo/entry")[0].get("file").unwrap()];
