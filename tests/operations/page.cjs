@@ -90,6 +90,7 @@ async function oneVm(home, away) {
   await press(away, "Save the addresses of eth0");
   await sees(away, "Saved");
   await sees(away, "Lag, at most");
+  await sees(away, /Sent, at most [1-9][\d.]* [KM]iB/);
   await away.getByRole("combobox", { name: "Point" }).selectOption({ index: 0 });
   await inspect(away, "vm");
   await press(away, "Bring up here from this point…");

@@ -64,7 +64,10 @@ export const lossText = (age, dead) =>
   dead ? `${span(dead.seconds)} if its site died at ${time(dead.at)}; ${span(age)} if only the line is down` : span(age);
 
 /** @param {number} bytes */
-export const size = bytes => (bytes < 2 ** 30 ? `${(bytes / 2 ** 20).toFixed(1)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
+export function size(bytes) {
+  const power = [4, 3, 2].find(power => bytes >= 1024 ** power) ?? 1;
+  return `${(bytes / 1024 ** power).toFixed(1)} ${"KMGT"[power - 1]}iB`;
+}
 
 /** A line must not end within `--wait`. @param {string} word */
 const unbroken = word => (word === " " ? word : make("span", {}, word));

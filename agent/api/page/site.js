@@ -96,7 +96,7 @@ function proven({ state, vms }) {
 function facts(peer, vms, unprotected) {
   const [worst] = vms.filter(vm => vm.recoverable_rpo_seconds !== null).sort((a, b) => Number(b.recoverable_rpo_seconds) - Number(a.recoverable_rpo_seconds));
   const without = peer.received > 0 ? peer.unprotected.length : unprotected;
-  const drill = peer.drill && make("span", {}, proven(peer.drill), ` at ${clock(peer.drill.begun_at)}, in ${span(peer.drill.recovery_seconds ?? 0)}`);
+  const drill = peer.drill && make("span", {}, proven(peer.drill), ` at ${clock(peer.drill.begun_at)}, took ${span(peer.drill.recovery_seconds ?? 0)}`);
   const tooSmall = peer.without_memory.length > 0 && sign("warning", `not enough for ${peer.without_memory.join(", ")}`);
   /** @type {[string, Child][]} */
   const rows = [
