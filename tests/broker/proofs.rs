@@ -46,7 +46,7 @@ fn older_points_are_an_interval_apart_and_the_newest_is_always_the_last_change_s
     let points = listed(r.first());
     // Half an interval is the least that lies between two, and change sets came meanwhile.
     let numbers: Vec<u64> = points.iter().map(|point| number(&point["point"])).collect();
-    assert!(numbers[..numbers.len() - 1].windows(2).any(|pair| pair[1] >= pair[0] + 2), "{numbers:?}");
+    assert!(numbers[1..numbers.len() - 1].windows(2).all(|pair| pair[1] >= pair[0] + 2), "{numbers:?}");
     let mut records = Vec::new();
     for point in &numbers[..numbers.len() - 1] {
         let to = r.folder().join(format!("point-{point}"));
