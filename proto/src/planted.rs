@@ -179,6 +179,16 @@ bugs! {
     TwinsUnheard,
     /// The request to end a replica remains after its VM is enabled again.
     OldFarewellKept,
+    /// A definition of a site that is not trusted passes no allow-list.
+    ForeignDefinitionTaken,
+    /// An old image is overwritten although no point has what it holds.
+    OverwrittenWithoutPoint,
+    /// An image that another one is based on is overwritten.
+    BaseImageOverwritten,
+    /// A command with other options watches the run that is under way.
+    OtherOptionsWatched,
+    /// A suspect site can stop a VM that was recovered from it.
+    SuspectSiteObeyed,
 }
 
 /// Whether this process has `bug`.

@@ -4,6 +4,7 @@
 //! VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
 //!
 //! - `runs`: the holder makes images, registers a VM and starts it, or stops it and discards them;
+//! - `taking_back`: the end of a failover that is cancelled;
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `homecoming`: the VM's own images instead, if it comes home with its site;
 //! - `test_network`: what connects the tests of a drill;
@@ -58,6 +59,7 @@ mod reversing;
 pub mod rights;
 mod runs;
 mod seed_image;
+mod taking_back;
 mod terms;
 mod test_network;
 pub mod there;

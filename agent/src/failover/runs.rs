@@ -230,7 +230,13 @@ impl Failover {
         Ok(())
     }
 
-    async fn register(&self, run: &Wanted, vm: VmSpec, run_as: Option<Run>, terms: &Terms) -> Result<(), Refusal> {
+    pub(super) async fn register(
+        &self,
+        run: &Wanted,
+        vm: VmSpec,
+        run_as: Option<Run>,
+        terms: &Terms,
+    ) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let registration = Registration {
             vm,
@@ -241,24 +247,6 @@ impl Failover {
         };
         let registered = timeout(SERVICE_DEADLINE, service.register_with(&registration, terms)).await;
         registered.unwrap_or_else(|_| Err(silent("register a VM")))
-    }
-
-    /// Stops a failed-over VM, makes it a replica again, discards what it wrote or keeps it as a branch, and says so by
-    /// commit.
-    async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
-        let vm = run.replica.vm.id;
-        self.step(vm, Step::Stopping, Some(vm));
-        let service = self.node.vms.service()?;
-        self.stop(service.as_ref(), vm).await?;
-        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
-        let store = self.replicas.store(&run.replica).await?;
-        let (id, mut guard) = (run.id, store.lock_owned().await);
-        blocking(move || if keep { guard.retain_branch(id) } else { guard.end_run(id) }).await?;
-        self.commit(vm, FailoverStep::Withdrawn { id }).await?;
-        let what = if keep { "kept as a branch" } else { "discarded" };
-        let message = format!("the failover of {} is cancelled: what it wrote is {what}", run.replica.vm.name);
-        self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
-        Ok(())
     }
 
     pub(super) async fn stop(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {
