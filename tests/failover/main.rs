@@ -10,6 +10,7 @@ mod aftermath;
 mod cycle;
 mod damaged;
 mod difference;
+mod evidence;
 mod fate;
 mod formats;
 mod gone;

@@ -201,17 +201,23 @@ fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
     let night = r1.call(["site", "failover", "Home", "--yes", "-o", "json"]);
     assert!(night.code == Some(1) && night.stderr.contains("no_memory"), "{night}");
     assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [1, 0, 1]);
+    assert!(night.stderr.contains("--overcommit") && !night.stderr.contains("--force"), "{night}");
+    let first = r1.cli(["site", "status", "last"])["id"].to_string();
     r1.cli(["site", "failover", "Home", "--yes", "--force"]);
     p1.start();
     p1.wait_ready();
     let asked = || p1.try_cli(["site", "failback", "--yes", "--force"]).unwrap_err().code;
     eventually(LONG, "home to be refused", || asked() == "only_from_away");
     assert_eq!(r1.try_cli(["site", "cancel"]).unwrap_err().code, "not_confirmed");
+    // The second run has started one VM, and names the run that stops the others.
+    assert!(r1.cli(["site", "cancel", "--yes"]).to_string().contains(&format!("site cancel {first}`")));
+    assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [1, 0, 1]);
+    assert!(r1.try_cli(["site", "cancel", "--yes"]).unwrap_err().remedy.unwrap().contains(&format!("cancel {first}`")));
     // The run waits five of its short minutes for the slow VM.
-    let cancelled = r1.call(["site", "cancel", "--yes", "-o", "json"]);
+    let cancelled = r1.call(["site", "cancel", &first, "--yes", "-o", "json"]);
     let have_stopped = cancelled.code == Some(0) && VMS.map(|(_, pause)| running(&r, pause)) == [0; 3];
     assert!(have_stopped || (cancelled.code == Some(1) && cancelled.stderr.contains("still_stopping")), "{cancelled}");
-    assert_eq!(r1.cli(["site", "status", "last"])["state"], "cancelled");
+    assert_eq!(r1.cli(["site", "status", &first])["state"], "cancelled");
     eventually(LONG, "the VMs to stop", || VMS.map(|(_, pause)| running(&r, pause)) == [0; 3]);
     are_sent(r1, 3);
 }

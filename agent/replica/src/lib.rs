@@ -2,6 +2,7 @@
 //!
 //! Nothing here knows a network, a cluster or a runtime: everything blocks on disk IO or is a plain function.
 
+pub mod evidence;
 pub mod folder;
 pub mod image;
 pub mod pack;

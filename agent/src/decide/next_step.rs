@@ -237,7 +237,7 @@ impl Advice<'_> {
             }
             PromotionState::Running => or(self.way_back(state), [Action::Cancel]),
             PromotionState::Completed | PromotionState::Reversing => self.way_back(state),
-            PromotionState::Withdrawing => waiting("it is being stopped, and what it wrote here discarded".to_owned()),
+            PromotionState::Withdrawing => waiting("it is being stopped, and what it wrote here set aside".to_owned()),
             PromotionState::Abandoning => waiting("it is being stopped, and what it wrote here set aside".to_owned()),
         }
     }

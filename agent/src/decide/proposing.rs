@@ -59,7 +59,7 @@ pub fn speaker(command: &Command) -> Speaker {
         Command::Site(_, change) => match **change {
             SiteChange::Advance { .. } | SiteChange::Release(_) | SiteChange::End(_) => Speaker::Owner,
             SiteChange::Profile(vm, _) => Speaker::Sender(vm),
-            SiteChange::Arrived { vm, .. } => Speaker::Receiver(vm),
+            SiteChange::Arrived { vm, .. } | SiteChange::ExcludedAgain(_, vm, ..) => Speaker::Receiver(vm),
             _ => Speaker::Anyone,
         },
         Command::Probe
@@ -149,7 +149,7 @@ mod tests {
         Measured holder      Notified owner       Amend any           RetainDefinition any
         Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived holder
         Site.Protect any     Site.Exempt any      Site.Boot any       Site.Plans any       Site.Unprotected any
-        Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any
+        Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain holder
     ";
 
     /// The messages of a file of golden bytes.

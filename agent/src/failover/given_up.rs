@@ -6,13 +6,14 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
+use landfall_replica::folder::closing::End;
 use landfall_store::State;
 use tokio::time::timeout;
 
+use super::ending::uses_of_others;
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::is_given_up;
-use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_vm::service::VmRole;
 
@@ -41,12 +42,7 @@ impl Failover {
             return Ok(());
         }
         self.stop(service.as_ref(), vm).await?;
-        let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        blocking(move || store.retain_failovers()).await?;
-        if !replica.is_kept_at(self.node.me) {
-            // The store was opened only for this; copying it or removing the branch needs the folder.
-            self.replicas.close(vm).await;
-        }
+        self.close_failovers(replica, End::GaveWay, uses_of_others(&self.node, vm).await).await?;
         timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;
         let message = format!(
             "the failover of {} was cancelled while this node did not answer: the VM is off here, and what it wrote \

@@ -7,21 +7,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
 use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::Signs;
-use landfall_proto::model::{Replica, RunStep};
+use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::export::PinnedPoint;
-use landfall_replica::folder::old_images::OldImages;
+use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_vm::libvirt::replicas::launching::is_libvirt;
+use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::ending::expiry;
+use super::own_disks::{Fit, from_replica, none_here, regained};
 use super::runs::Wanted;
 use super::{Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
@@ -32,6 +38,9 @@ const REFRESH: Duration = Duration::from_secs(300);
 /// How often writing is tried if the failure may pass.
 const TRIES: u32 = 3;
 
+/// The code with which the writing stops when its run has ended.
+const ENDED: &str = "ended";
+
 /// How far the images of each VM are.
 pub(super) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>>;
 
@@ -41,6 +50,8 @@ pub(super) struct Homecoming {
     written_at: Option<Time>,
     /// The point that the images hold: with it the next differences are known without reading them.
     base: Option<PinnedPoint>,
+    /// Its volumes, which need not be hashed again while they are held.
+    volumes: Volumes,
 }
 
 /// The step of `vm` in a run that brings it here.
@@ -48,9 +59,9 @@ fn arriving(state: &State, vm: VmId) -> Option<RunStep> {
     state.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
 }
 
-fn note(why: &Refusal) -> String {
-    format!("it runs from its replica's folder, not from its own images: {}", why.message)
-}
+/// Whether the committed state still wants the writing.
+trait IsWanted: Fn(&State) -> bool + Clone + Send + Sync + 'static {}
+impl<T: Fn(&State) -> bool + Clone + Send + Sync + 'static> IsWanted for T {}
 
 impl Failover {
     pub(super) fn reconcile_homecomings(&self, state: &State) {
@@ -81,9 +92,14 @@ impl Failover {
     }
 
     async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
-        let written = self.write_home(replica, None).await;
-        self.change_home(replica.vm.id, |home| {
-            (home.signs.written_percent, home.signs.note) = (Some(100), written.err().map(|why| note(&why)));
+        let vm = replica.vm.id;
+        let written = self.write_home(replica, None, move |state| arriving(state, vm).is_some()).await;
+        if written.as_ref().is_err_and(|why| why.code == ENDED) {
+            self.homecomings.lock().remove(&vm);
+            return Ok(());
+        }
+        self.change_home(vm, |home| {
+            (home.signs.written_percent, home.signs.note) = (Some(100), written.err().map(|why| from_replica(&why)));
             home.written_at = Some(self.node.outside.clock.now());
         });
         Ok(())
@@ -92,50 +108,89 @@ impl Failover {
     /// Decides once which disks of a run are the VM's own images, and writes the last differences into them.
     pub(super) async fn finish_home(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        let mut own = folder.own_disks()?;
-        if own.is_none() && !run.test && !folder.is_made() && arriving(&self.node.state(), vm).is_some() {
-            let point = folder.point().entry();
-            let decided = match self.write_home(&run.replica, Some(point.sequence)).await {
-                Ok(disks) => {
-                    let of_guests = landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
-                    let is_all =
-                        point.disks.iter().all(|disk| disks.contains(&disk.target) || !of_guests(disk.target.as_str()));
-                    OwnDisks { is_all: is_all && !disks.is_empty(), disks, why_not: None }
-                }
-                Err(why) => OwnDisks { why_not: Some(note(&why)), ..OwnDisks::default() },
-            };
-            folder.record_own_disks(&decided)?;
-            own = Some(decided);
-        }
+        let own = match folder.own_disks()? {
+            None if !run.test && !folder.is_made() => self.decide_own_disks(run, folder).await?,
+            decided => decided,
+        };
         let Some(own) = own else { return Ok(()) };
-        self.change_home(vm, |home| (home.signs.note, home.base) = (own.why_not, None));
-        if own.disks.is_empty() {
-            return Ok(());
+        self.change_home(vm, |home| {
+            *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
+        });
+        if !own.excluded.is_empty() && self.node.state().level >= Level(5) {
+            let change = SiteChange::ExcludedAgain(Form, vm, run.id, own.excluded.clone());
+            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
-        let store = self.replicas.store(&run.replica).await?.lock_owned().await;
-        blocking(move || store.forget_old_images()).await
+        match self.old_images(vm).await?.filter(|_| own.disks.len() > own.excluded.len()) {
+            Some(old) => blocking(move || old.forget()).await,
+            None => Ok(()),
+        }
     }
 
-    /// Brings the VM's old images up to a point, by default the newest. Returns their disks; none if this is not its home.
-    async fn write_home(&self, replica: &Replica, point: Option<u64>) -> Result<Vec<DiskTarget>, Refusal> {
+    async fn decide_own_disks(&self, run: &Wanted, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
+        let (vm, point) = (run.replica.vm.id, folder.point().entry());
+        let mut own = OwnDisks::default();
+        if arriving(&self.node.state(), vm).is_some() {
+            let wanted = run.clone();
+            match self.write_home(&run.replica, Some(point.sequence), move |state| wanted.stands(state)).await {
+                Ok(disks) => own.disks = disks,
+                Err(why) if why.code == ENDED => return Err(why),
+                Err(why) => own.why_not = Some(from_replica(&why)),
+            }
+        }
+        // A command takes all its disks from one place.
+        if is_libvirt(&run.replica.vm.launch.command) || !own.disks.is_empty() {
+            own.excluded = self.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
+        }
+        if !own.excluded.is_empty() {
+            let (branch, name) = (PromotionId(!run.id.0), PointName { sequence: point.sequence, root: point.root });
+            let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
+            let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
+            self.replicas.record(vm, run.replica.epoch, &store);
+            let note = regained(&own.excluded, &format!("branch {branch}"));
+            let message = format!("{}: {note}", run.replica.vm.name);
+            self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
+            own.why_not = Some(own.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
+            own.disks.extend(own.excluded.iter().cloned());
+        }
+        if own == OwnDisks::default() {
+            return Ok(None);
+        }
+        own.is_all =
+            point.disks.iter().all(|disk| own.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
+        folder.record_own_disks(&own).map(|()| Some(own))
+    }
+
+    /// Brings the VM's old images up to a point, by default the newest, as long as that `is_wanted`. Returns their disks;
+    /// none if this is not its home.
+    async fn write_home(
+        &self,
+        replica: &Replica,
+        point: Option<u64>,
+        is_wanted: impl IsWanted,
+    ) -> Result<Vec<DiskTarget>, Refusal> {
         for _ in 1..TRIES {
-            match self.write_home_once(replica, point).await {
+            match self.write_home_once(replica, point, is_wanted.clone()).await {
                 Err(refusal) if refusal.is_retryable() => sleep(RETRY_PAUSE).await,
                 done => return done,
             }
         }
-        self.write_home_once(replica, point).await
+        self.write_home_once(replica, point, is_wanted).await
     }
 
-    async fn write_home_once(&self, replica: &Replica, point: Option<u64>) -> Result<Vec<DiskTarget>, Refusal> {
+    async fn write_home_once(
+        &self,
+        replica: &Replica,
+        point: Option<u64>,
+        is_wanted: impl IsWanted,
+    ) -> Result<Vec<DiskTarget>, Refusal> {
         let (vm, state) = (replica.vm.id, self.node.state());
         let Some(left_by) = state.lineage(vm).filter(|_| state.homes.contains(&vm)) else { return Ok(Vec::new()) };
-        let unusable = |why: String| Refusal::new(Class::Refused, "old_image_unusable", why);
-        let missing = unusable(format!("{}, which holds its replica, has none of them", self.node.name));
+        let (missing, until) = (none_here(&self.node), expiry(&self.node));
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, old, to, earlier) = blocking(move || {
-            let mut old = store.old_images(left_by).filter(|old| !old.images().is_empty()).ok_or(missing)?;
-            store.hold_old_point(&mut old)?;
+            let mut old = store.old_images(left_by).ok_or(missing)?;
+            old.leave_out(state.site.excluded(vm));
+            store.hold_old_point(&mut old, until)?;
             let earlier: Vec<PinnedPoint> = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
             let to = store.pin(point)?;
             Ok((store, old, to, earlier))
@@ -143,39 +198,46 @@ impl Failover {
         .await?;
         self.replicas.record(vm, replica.epoch, &store);
         drop(store);
-        self.change_home(vm, |home| home.signs.branch = old.is_held.then_some(left_by));
-        let targets = old.images().into_iter().map(|image| image.target);
-        let disks: Vec<DiskTarget> = targets.filter(|target| to.entry().disk(target).is_some()).collect();
-        // A command names its disks itself, so it cannot take some from elsewhere.
-        let are_all = disks.len() == old.images().len() && disks.len() == to.entry().disks.len();
-        if !are_all && !is_libvirt(&replica.vm.launch.command) {
-            return Err(unusable("it has other disks than when it left".to_owned()));
-        }
-        self.write_reserved(replica, old, to, earlier).await.map(|()| disks)
+        let mut volumes = Volumes::default();
+        self.change_home(vm, |home| {
+            home.signs.branch = (old.is_held && !old.was_sent).then_some(left_by);
+            volumes = std::mem::take(&mut home.volumes);
+        });
+        let disks = to.entry().disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes });
+        let fit = self.fit(&replica.vm, old.images(), disks.collect(), volumes).await?;
+        let disks = fit.images.iter().map(|image| image.target.clone()).collect();
+        self.write_reserved(replica, (old, fit), (to, earlier), is_wanted).await.map(|()| disks)
     }
 
     /// No VM starts from the images meanwhile, nor afterwards from one that is half written.
     async fn write_reserved(
         &self,
         replica: &Replica,
-        mut old: OldImages,
-        to: PinnedPoint,
-        earlier: Vec<PinnedPoint>,
+        (mut old, Fit { images, uses, mut volumes }): (OldImages, Fit),
+        (to, earlier): (PinnedPoint, Vec<PinnedPoint>),
+        is_wanted: impl IsWanted,
     ) -> Result<(), Refusal> {
         let (vm, service, terms) = (replica.vm.id, self.node.vms.service()?, self.terms(replica).await?);
-        service.reserve_images(vm, &Reservation { images: old.images(), terms: terms.clone() }).await?;
+        let reserved = [images, old.unfinished()].concat();
+        service.reserve_images(vm, &Reservation { images: reserved, terms: terms.clone() }).await?;
         let this = self.clone();
-        let (old, to, written) = blocking(move || {
-            let written = old.update(&to, &earlier, &mut |percent| {
+        let (old, written) = blocking(move || {
+            let mut writing = Writing { to: &to, earlier: &earlier, uses: &uses, volumes: &mut volumes };
+            let written = old.update(&mut writing, &mut |percent| {
+                if !is_wanted(&this.node.state()) {
+                    return Err(Refusal::new(Class::Refused, ENDED, "the run has ended meanwhile"));
+                }
                 this.change_home(vm, |home| {
                     home.signs.written_percent = home.signs.written_percent.max(Some(percent.min(99) as u8))
                 });
                 Ok(())
             });
-            Ok((old, to, written))
+            if written.is_ok() {
+                this.change_home(vm, |home| (home.base, home.volumes) = (Some(to), volumes));
+            }
+            Ok((old, written))
         })
         .await?;
-        self.change_home(vm, |home| home.base = Some(to));
         let freed = service.reserve_images(vm, &Reservation { images: old.unfinished(), terms }).await;
         written.and(freed)
     }

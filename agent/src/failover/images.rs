@@ -10,10 +10,12 @@ use landfall_proto::{Class, Code, Refusal};
 use tokio::time::{sleep, timeout};
 
 use super::Failover;
+use super::ending::host;
 use super::runs::Wanted;
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
 use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::closing::End;
 use landfall_replica::folder::proofs::Damage;
 
 /// How often a reading's progress is polled.
@@ -37,7 +39,9 @@ impl Failover {
                 drop(folder);
             }
             let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
-            blocking(move || guard.end_run(id)).await?;
+            // No VM was registered, so none uses its files.
+            let host = host(&run.replica, Ok(Vec::new()));
+            blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
             if let Err(refusal) = self.repair(run, store, known).await {
                 let mut states = self.node.consensus.watch_state();
                 drop(timeout(REPAIR_PAUSE, states.wait_for(|state| !run.stands(state))).await);

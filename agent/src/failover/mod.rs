@@ -3,10 +3,13 @@
 //! A command only commits a request. At every node, this task polls the committed state and does what is missing, one
 //! VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
 //!
-//! - `runs`: the holder makes images, registers a VM and starts it, or stops it and discards them;
+//! - `runs`: the holder makes images, registers a VM and starts it;
 //! - `taking_back`: the end of a failover that is cancelled;
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `homecoming`: the VM's own images instead, if it comes home with its site;
+//! - `own_disks`: which of its disks those are, for the plan and for the run;
+//! - `ending`, `branches`: removing the files of runs and branches, on evidence;
+//! - `bars`: the marks that keep VMs from starting end with their owners;
 //! - `test_network`: what connects the tests of a drill;
 //! - `old_tests`: every node ends what is left of tests that nobody wants any more;
 //! - `network`, `seed_image`: what its adapters have, and how the guest gets it;
@@ -37,14 +40,15 @@
 //! A branch that was not kept stays as `branch-<id>/` in the replica's folder, or in the VM's own folder, and its
 //! disks are a point as well.
 //!
-//! Removed automatically are only the images of a test that has ended, those of a failover that was cancelled, and
-//! those of a run whose VM has left by a planned failover, once a point has exactly their content. An operator's own
-//! folder and every branch stay until an operator removes them (`failover discard`).
+//! Files are removed only on evidence (`landfall_replica::evidence`): those of a test that has ended, of a branch whose
+//! date has come or that an operator discards, and of a run whose VM has left, if a point has exactly their content.
 
+mod bars;
 pub mod branches;
 
 mod departing;
 pub(crate) mod divergence;
+mod ending;
 mod given_up;
 mod homecoming;
 mod images;
@@ -53,6 +57,7 @@ mod locks;
 mod network;
 mod obstacles;
 mod old_tests;
+mod own_disks;
 pub mod rehearsal;
 mod returning;
 mod reversing;
@@ -127,6 +132,8 @@ impl Failover {
         tokio::select! {
             () = self.end_old_tests() => {}
             () = self.look_for_obstacles() => {}
+            () = self.sweep_folders() => {}
+            () = self.watch_bars() => {}
             () = self.reconcile() => {}
         }
     }

@@ -18,6 +18,7 @@ use super::{CHECK_INTERVAL, Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 use landfall_api::events::Happening;
+use landfall_replica::folder::closing::End;
 use landfall_replica::folder::run::tests_in;
 use landfall_vm::service::VmRole;
 
@@ -121,9 +122,10 @@ impl Failover {
     async fn end_tests(&self, replica: &Replica, left: Vec<PromotionId>) -> Result<(), Refusal> {
         for id in left {
             if self.is_unwanted(test_vm(id)).await? {
-                let store = self.replicas.store(replica).await?;
-                let mut guard = store.lock_owned().await;
-                blocking(move || guard.end_run(id)).await?;
+                if let Some(why) = self.close_run(replica, id, End::Test(self.node.outside.clock.wall())).await? {
+                    self.announce_branch(replica, id, &why);
+                    continue;
+                }
                 let message = format!("the test of {} has ended and left nothing behind", replica.vm.name);
                 let event = Happening::info("failover_test_ended", message).vm(replica.vm.id).node(&self.node.name);
                 self.node.events.record(event);

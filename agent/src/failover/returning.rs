@@ -2,7 +2,7 @@
 //! the replica, the VM's folder is set aside, and the replica is registered.
 //!
 //! Nothing of an operator's is removed: the folder keeps its images, and its `vm.toml` under another name. The images
-//! that a failover made here are removed once a point has their content; those of a branch are kept under its name.
+//! that a failover made here are removed if a point has their content and no VM names them; others stay as a branch.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use super::ending::{expiry, uses};
 use super::runs::silent;
 use super::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
@@ -56,8 +57,9 @@ impl Failover {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 return Err(Refusal::new(Class::Failed, "still_running", "the VM has just been stopped"));
             }
-            self.commit_room(&replica, report.images.clone()).await?;
-            guard = self.make_point(guard, &replica, back, report.images).await?;
+            let images = self.without_excluded(vm, report.images).await?;
+            self.commit_room(&replica, images.clone()).await?;
+            guard = self.make_point(guard, &replica, back, images).await?;
             let set_aside = service.retire(vm, back.id);
             timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("set a VM aside")))?;
         } else if !guard.has_taken(back.id) {
@@ -69,18 +71,16 @@ impl Failover {
             ));
         }
         self.share_definition(vm).await?;
-        let is_in_run = self.node.state().site.run_of(vm).is_some();
-        let guard = blocking(move || {
-            guard.reconcile_taken(back.id)?;
-            // Before a newer point pushes it out: the run will overwrite the images.
-            if let Some(mut old) = guard.old_images(back.id).filter(|_| is_in_run) {
-                guard.hold_old_point(&mut old)?;
+        let until = expiry(&self.node);
+        let end = blocking(move || {
+            // Before a newer point pushes it out: a failback will overwrite the images.
+            if let Some(mut old) = guard.old_images(back.id) {
+                guard.hold_old_point(&mut old, until)?;
             }
-            Ok(guard)
+            guard.end_by(back.id)
         })
         .await?;
-        self.replicas.record(vm, replica.epoch, &guard);
-        drop(guard);
+        self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
         self.commit(vm, FailoverStep::Returned { id: back.id }).await?;
         let message = format!(
             "the disks of {} are now a point of its replica here: only the differences are sent",
@@ -121,17 +121,17 @@ impl Failover {
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
-        let (is_home, folder) =
-            (state.homes.contains(&replica.vm.id), self.replicas.folder(&replica.storage, replica.vm.id)?);
-        // What lies in the replica's folder was made by a failover, and goes with it.
-        let is_own =
-            |image: &&Image| is_home && is_disk_of_guest(image.target.as_str()) && !image.path.starts_with(&folder);
-        let own: Vec<Image> = images.iter().filter(is_own).cloned().collect();
+        let mut own = self.own_images(replica.vm.id, &images);
         blocking(move || {
             // These disks lack all that the VM has written since it left, and the point's time must say so.
             let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
             let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
             store.set_recovery_points(points)?;
+            let is_whole =
+                |image: &Image| disks.iter().any(|disk| disk.target == image.target && disk.bytes == image.bytes);
+            own.retain(is_whole);
+            let whole = images.iter().filter(|image| is_whole(image));
+            let stamps: Vec<FileStamp> = whole.filter_map(|image| FileStamp::of(&image.path).ok()?).collect();
             let sources = disks
                 .iter()
                 .map(|disk| Source::open_at_rest(image_of(&images, disk)?))
@@ -142,9 +142,9 @@ impl Failover {
             let sequence = back.point.sequence.saturating_add(u64::from(back.branch));
             store.take_in(&epochs, &local, (sequence, taken_at), clock.as_ref())?;
             if let Some(taken) = store.manifest().newest().filter(|_| !own.is_empty()) {
-                store.record_old_images(back.id, back.branch, taken.sequence, &own)?;
+                store.record_old_images(back.id, back.point.root, taken.sequence, &own)?;
             }
-            store.record_taken(back.id, back.branch)?;
+            store.record_taken(back.id, back.branch, &stamps)?;
             Ok(store)
         })
         .await

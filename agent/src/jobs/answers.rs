@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::Fqdn;
+use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, JobAnswer, JobRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
 use landfall_proto::{Class, Refusal};
@@ -12,6 +13,10 @@ use landfall_vm::site::FilesQuestion;
 use super::{commit, history, moving, screens, signs};
 use crate::node::peers;
 use crate::vms::parts::Parts;
+
+fn unknown_request() -> Refusal {
+    Refusal::new(Class::Refused, "older_version", "this node does not know the request").remedy("upgrade it")
+}
 
 /// `None` means done.
 pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAnswer>, Refusal> {
@@ -28,6 +33,8 @@ pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAns
         JobRequest::Guest(vm) => JobAnswer::Guest(signs::of_test(parts, vm).await?),
         JobRequest::Files(asked) => JobAnswer::Files(files(parts, asked).await?),
         JobRequest::Choose(vm) => JobAnswer::Chosen(parts.replicas.choose_newest(vm).await?),
+        JobRequest::OldImages(_, vm, disks) => JobAnswer::Notes(Form, parts.failover.plan_homecoming(vm, disks).await?),
+        _ => return Err(unknown_request()),
     }))
 }
 
@@ -56,7 +63,10 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
     let site = &state.site;
     let change = match asked {
         SiteRequest::Arrive { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(moving::arrive(parts, from, *run, check).await?)));
+            return Ok(Some(SiteAnswer::Plan(moving::arrive(parts, from, *run, check.then(Vec::new)).await?)));
+        }
+        SiteRequest::Rehearse(_, run, disks) => {
+            return Ok(Some(SiteAnswer::Plan(moving::arrive(parts, from, *run, Some(disks)).await?)));
         }
         SiteRequest::Failback { run, check } => {
             return Ok(Some(SiteAnswer::Plan(moving::called_home(parts, from, &run, check).await?)));
@@ -86,6 +96,7 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
             let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
             is_new.then(|| SiteChange::Unprotected(from.clone(), names))
         }
+        _ => return Err(unknown_request()),
     };
     match change {
         Some(change) => commit(node, change).await.map(|()| None),

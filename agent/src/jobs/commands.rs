@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_proto::id::{ClusterName, Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
-use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, RunVm, SiteChange, SiteRun};
+use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -15,8 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use super::starting::{self, Selection};
 use super::{RUNS_SINCE, ask_peer, commit, minutes, moving, overview};
+use crate::decide::job::repeating::{self, Asked};
 use crate::decide::run_view::{self, exact, noun};
-use crate::decide::site;
+use crate::decide::{kept, site};
 use crate::node::levels::known_everywhere;
 use crate::node::{Node, question};
 use crate::vms::parts::Parts;
@@ -98,7 +100,7 @@ fn aim(state: &State, request: &RunRequest) -> Result<(Goal, Fqdn), Refusal> {
     }
 }
 
-fn options(node: &Node, goal: Goal, request: &RunRequest) -> Result<RunOptions, Refusal> {
+fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> Result<RunOptions, Refusal> {
     let RunRequest { force, skip_verify, keep, .. } = *request;
     let (before, start_at) = (request.before.map(|time| time.0), request.start_at.map(|time| time.0));
     let is_move = goal.has_two_halves();
@@ -116,7 +118,8 @@ fn options(node: &Node, goal: Goal, request: &RunRequest) -> Result<RunOptions, 
     Ok(RunOptions {
         before,
         start_at: start_at.filter(|start| *start > node.outside.clock.wall()),
-        force,
+        // No VM runs twice by a move, so there it means nothing else.
+        force: force || (is_move && overcommit),
         skip_verify,
         keep,
     })
@@ -142,22 +145,28 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
     Ok(ids)
 }
 
-/// Plans a run and begins it. If one with this goal is under way, that is the answer.
-pub async fn begin(parts: &Parts, request: RunRequest, by: String) -> Result<RunStatus, Refusal> {
+/// Plans a run and begins it. If the same one is under way, that is the answer.
+pub async fn begin(
+    parts: &Parts,
+    RunStart { request, overcommit }: RunStart,
+    by: String,
+) -> Result<RunStatus, Refusal> {
     let (node, state) = (&parts.node, parts.node.state());
     known_everywhere(node, "a site run", RUNS_SINCE)?;
     let (goal, peer) = aim(&state, &request)?;
-    let is_same = |run: &SiteRun| run.goal == goal && run.peer == peer && !run.cancelled;
-    if let Some((number, _)) =
-        state.site.active().find(|(_, run)| is_same(run) && run.vms.iter().any(|row| !row.progress.step.is_over()))
-    {
-        return status(parts, RunSelector(Some(number)));
-    }
-    state.refuse_run(&peer, goal)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
-    let (token, begun_at, options) =
-        (PromotionId(node.outside.random.u128()), node.outside.clock.wall(), options(node, goal, &request)?);
+    let options = options(node, goal, &request, overcommit)?;
+    let overcommit = overcommit || request.force;
+    let begun_at = node.outside.clock.wall();
+    let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
+    if let Some(under_way) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
+        let asked = Asked { options, overcommit, only: &selection.only, except: &selection.except };
+        repeating::refuse_other(&state, under_way, &asked, begun_at)?;
+        return status(parts, RunSelector(Some(under_way.0)));
+    }
+    state.refuse_run(&peer, goal)?;
+    let token = PromotionId(node.outside.random.u128());
     let is_home = goal == Goal::Failback && !moving::has_guests(&state, &peer);
     let named = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
     let named = (goal != Goal::Drill).then(|| named.clone());
@@ -185,12 +194,20 @@ pub async fn begin(parts: &Parts, request: RunRequest, by: String) -> Result<Run
     } else if goal.has_two_halves() {
         Box::pin(moving::leave(parts, run, &selection, check)).await?
     } else {
-        starting::plan(parts, run, &selection).await
+        let mut plan = starting::plan(parts, run, &selection, overcommit).await;
+        plan.blockers.extend(started_too_late(parts, &state, &plan.run).await);
+        plan
     };
     if check {
         return Ok(RunStatus { confirm_with: named, ..planned(parts, &state, plan) });
     }
+    commit_plan(parts, plan).await
+}
+
+async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.into_iter().next().map_or(Ok(()), Err)?;
+    let node = &parts.node;
+    let SiteRun { goal, peer, token, .. } = plan.run.clone();
     if !goal.has_two_halves() {
         commit(node, SiteChange::Begin(Box::new(plan.run))).await?;
     }
@@ -202,6 +219,27 @@ pub async fn begin(parts: &Parts, request: RunRequest, by: String) -> Result<Run
     node.events
         .record(Happening::info("run_begun", format!("a {} with {peer} has begun", noun(goal))).with("run", &number));
     status(parts, RunSelector(Some(number)))
+}
+
+/// Why `--before` cannot hold: a VM is failed over already, from a later point.
+async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option<Refusal> {
+    let before = run.options.before?;
+    for vm in run.taking_part().map(|row| state.vm(row.vm)) {
+        let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
+        let points = starting::points(parts, state, replica).await.unwrap_or_default();
+        let wanted = kept::newest_before(&state.site, vm.id, &points, Some(before));
+        if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
+            let (name, point) = (&replica.vm.name, promotion.point.sequence);
+            let message =
+                format!("{name} already runs here from point {point}, which is not from before {}", Utc(before));
+            let remedy = match promotion.state {
+                PromotionState::Running => format!("take that back first: {}", repeating::cancel_command(state, vm.id)),
+                _ => format!("`landfall failover status {}` shows how it stands; --except leaves it out", vm.id),
+            };
+            return Some(Refusal::new(Class::Refused, "failed_over", message).field("before").remedy(remedy));
+        }
+    }
+    None
 }
 
 fn planned(parts: &Parts, state: &State, RunPlan { run, notes, mut warnings, blockers }: RunPlan) -> RunStatus {
@@ -217,7 +255,8 @@ fn planned(parts: &Parts, state: &State, RunPlan { run, notes, mut warnings, blo
         status.summary.extend(drill.map(|took| format!(" The last drill took {}.", exact(took))));
     }
     if run.goal == Goal::Failback {
-        warnings.push("The failovers become final. What the old copies wrote stays as a recovery point.".to_owned());
+        warnings.push("The failovers become final. What the old copies wrote stays as a branch.".to_owned());
+        warnings.push("The images of those that wrote nothing stay as a branch for a week.".to_owned());
     }
     RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }
@@ -248,22 +287,14 @@ pub fn status(parts: &Parts, run: RunSelector) -> Result<RunStatus, Refusal> {
 /// Takes a run back: the one that is under way, or else a failover that is not final.
 pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&parts.node, parts.node.state());
-    let is_open = |row: &RunVm| {
-        state
-            .vm(row.vm)
-            .promotion
-            .is_some_and(|one| Some(one.id) == row.progress.failover && one.state == PromotionState::Running)
-    };
-    let can = |run: &SiteRun| run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open));
-    let nothing =
-        Refusal::new(Class::NotFound, "nothing_to_cancel", "no run is under way, and no failover can be taken back");
-    let found = find(&state, selector, can).ok().filter(|(_, run)| can(run));
-    let (number, run) = found.ok_or_else(|| nothing.remedy("`landfall site status` names the next step"))?;
+    let (number, run) = repeating::to_cancel(&state, selector.0)?;
     state.refuse_released(run)?;
     let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
-        let warning =
-            discards.then(|| "The VMs stop here, and all that they wrote since the failover is discarded.".to_owned());
+        let begun = run.vms.iter().filter(|row| repeating::begun_by(&state, run, row).is_some());
+        let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
+        let warning = (discards && !names.is_empty())
+            .then(|| format!("These VMs stop here: {names}. What they wrote stays as a branch for a week."));
         let (warnings, confirm_with) = (warning.into_iter().collect(), discards.then(|| run.peer.clone()));
         return Ok(RunStatus { warnings, confirm_with, ..status(parts, selector)? });
     }
@@ -289,7 +320,7 @@ pub(super) async fn drill_on_schedule(parts: &Parts) {
         for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall()))
         {
             let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
-            if let Err(refusal) = Box::pin(begin(parts, request, "the schedule".to_owned())).await {
+            if let Err(refusal) = Box::pin(begin(parts, request.into(), "the schedule".to_owned())).await {
                 node.events.record(Happening::warning(
                     "drill_not_begun",
                     format!("the drill of {peer} does not begin: {refusal}"),

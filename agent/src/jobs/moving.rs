@@ -1,27 +1,28 @@
 //! The plan of a move or a failback, which both sites make together. The site that the VMs come to begins its half first.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::FailoverAction;
-use landfall_proto::id::{DiskTarget, Fqdn, VmId};
-use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Goal, RunStep, RunVm, SiteChange, SiteRun};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::site::{JobAnswer, JobRequest, RunPlan, SiteAnswer, SiteRequest};
+use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 
 use super::starting::{self, Selection};
-use super::{ask_peer, commit, is_new_enough};
+use super::{ask_node, ask_peer, commit, is_new_enough};
 use crate::failover::{ask_to_keep, rehearsal};
 use crate::node::answers::{fits, mismatched};
 use crate::node::question;
 use crate::vms::actions::failover;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
-use crate::vms::status::places::files_at;
+use crate::vms::status::census::{census, name};
 
 /// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -80,18 +81,33 @@ pub(super) async fn leave(
     }
     state.refuse_run(&peer, run.goal)?;
     let asked: Vec<_> = run.taking_part().map(|row| blockers(parts, &state, row)).collect();
-    let arrive = |check| ask_for_plan(parts, &peer, SiteRequest::Arrive { run: Box::new(run.clone()), check });
-    let (blockers, there) = tokio::join!(join_all(asked), arrive(true));
+    let (blockers, there) = tokio::join!(join_all(asked), async {
+        ask_for_plan(parts, &peer, rehearsal_of(parts, &state, &run).await).await
+    });
     let mut plan = RunPlan { run: run.clone(), ..there? };
     // They replicate back to this site afterwards.
     plan.blockers.extend(state.permit(&peer).err().into_iter().chain(blockers.into_iter().flatten()));
     if !check && plan.blockers.is_empty() {
-        plan.blockers = arrive(false).await?.blockers;
+        let arrive = SiteRequest::Arrive { run: Box::new(run.clone()), check: false };
+        plan.blockers = ask_for_plan(parts, &peer, arrive).await?.blockers;
     }
     if !check && plan.blockers.is_empty() {
         commit(&parts.node, SiteChange::Begin(Box::new(run.clone()))).await?;
     }
     Ok(plan)
+}
+
+/// The question for the other site's plan. That site does not know the disks of a VM that it is not sent.
+async fn rehearsal_of(parts: &Parts, state: &State, run: &SiteRun) -> SiteRequest {
+    let run = Box::new(run.clone());
+    if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < Level(5)) {
+        return SiteRequest::Arrive { run, check: true };
+    }
+    let local = census(&parts.node).await.local.into_iter();
+    let unsent = local.filter(|(vm, _)| run.taking_part().any(|row| row.vm == *vm) && state.vm(*vm).is_failed_over());
+    let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
+    disks.truncate(fits(&disks));
+    SiteRequest::Rehearse(Form, run, disks)
 }
 
 async fn blockers(parts: &Parts, state: &State, row: &RunVm) -> Vec<Refusal> {
@@ -136,8 +152,14 @@ fn within_a_frame(mut plan: RunPlan) -> RunPlan {
     plan
 }
 
-/// Plans the half of the site that the VMs of `from` come to. Without `check` it begins, unless something blocks it.
-pub(super) async fn arrive(parts: &Parts, from: &Fqdn, theirs: SiteRun, check: bool) -> Result<RunPlan, Refusal> {
+/// Plans the half of the site that the VMs of `from` come to. A `check` has the disks of those that are not sent now.
+/// Without one it begins, unless something blocks it.
+pub(super) async fn arrive(
+    parts: &Parts,
+    from: &Fqdn,
+    theirs: SiteRun,
+    check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
+) -> Result<RunPlan, Refusal> {
     let state = parts.node.state();
     let comes = |vm: &VmRecord<'_>| theirs.taking_part().any(|row| row.vm == vm.id);
     let coming: Vec<VmRecord<'_>> = related(&state, from).into_iter().filter(comes).collect();
@@ -154,7 +176,7 @@ pub(super) async fn arrive(parts: &Parts, from: &Fqdn, theirs: SiteRun, check: b
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    starting::give_nodes(parts, &state, &mut plan);
+    starting::give_nodes(parts, &state, &mut plan, theirs.options.force);
     for row in &mut plan.run.vms {
         plan.blockers.extend(
             row.progress.fault.clone().map(|why| Refusal { message: format!("{}: {}", row.name, why.message), ..why }),
@@ -165,8 +187,8 @@ pub(super) async fn arrive(parts: &Parts, from: &Fqdn, theirs: SiteRun, check: b
     if state.site.half(from, theirs.token).is_none() {
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
     }
-    if check {
-        plan.notes = join_all(coming.iter().map(|vm| notes(parts, &state, from, vm))).await.concat();
+    if let Some(disks) = check.map(BTreeMap::from_iter) {
+        plan.notes = join_all(coming.iter().map(|vm| notes(parts, &state, from, vm, disks.get(&vm.id)))).await.concat();
     } else if plan.blockers.is_empty() {
         commit(&parts.node, SiteChange::Begin(Box::new(plan.run.clone()))).await?;
     }
@@ -174,7 +196,13 @@ pub(super) async fn arrive(parts: &Parts, from: &Fqdn, theirs: SiteRun, check: b
 }
 
 /// What happens to the old copy of a VM that comes here, and what changes in its definition.
-async fn notes(parts: &Parts, state: &State, from: &Fqdn, vm: &VmRecord<'_>) -> Vec<(VmId, String)> {
+async fn notes(
+    parts: &Parts,
+    state: &State,
+    from: &Fqdn,
+    vm: &VmRecord<'_>,
+    disks: Option<&Vec<DiskSpec>>,
+) -> Vec<(VmId, String)> {
     let mut notes = Vec::new();
     if vm.primary.is_some()
         && release::runs(parts, from, vm.id).await == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
@@ -182,16 +210,12 @@ async fn notes(parts: &Parts, state: &State, from: &Fqdn, vm: &VmRecord<'_>) -> 
         notes.push("its old copy runs, and will be stopped".to_owned());
     }
     let node = vm.primary.and_then(|primary| primary.sender).or(vm.replica.map(|replica| replica.holder));
-    if let Some(member) = node.and_then(|node| state.members.get(&node)).filter(|_| vm.is_home) {
-        let files = files_at(parts, member, vm.id).await.unwrap_or_default();
-        let is_replicated =
-            |target: &DiskTarget| vm.spec().is_some_and(|spec| spec.disks.iter().any(|disk| disk.target == *target));
-        let own =
-            files.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()) && is_replicated(&image.target));
-        let paths: Vec<&str> = own.map(|image| &image.path).chain(&files.stale).map(String::as_str).collect();
-        notes.extend(
-            (!paths.is_empty()).then(|| format!("its disks return to {} on {}", paths.join(", "), member.node)),
-        );
+    if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
+        let asked = JobRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
+        match ask_node(parts, node, asked, DEADLINE / 2).await {
+            Ok(JobAnswer::Notes(_, said)) => notes.extend(said),
+            _ => notes.push(format!("{} does not say whether it can return to its own images", name(state, node))),
+        }
     }
     if let Some(replica) = vm.replica {
         notes.extend(rehearsal::here(&parts.node, replica).await);

@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use super::ask_peer;
+use crate::decide::job::repeating::{EXCEPTED, NO_MEMORY};
 use crate::decide::{capacity, kept};
 use crate::node::{heard, question, sight};
 use crate::vms::parts::Parts;
@@ -37,7 +38,7 @@ impl Selection {
         let mut row =
             RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
         if self.except.contains(&vm.id) || !(self.only.is_empty() || self.only.contains(&vm.id)) {
-            leave_out(&mut row, Refusal::new(Class::Refused, "excepted", "on request"));
+            leave_out(&mut row, Refusal::new(Class::Refused, EXCEPTED, "on request"));
         }
         row
     }
@@ -62,7 +63,7 @@ pub(super) async fn points(parts: &Parts, state: &State, replica: &Replica) -> R
 }
 
 /// Fills in the VMs of `run`.
-pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection) -> RunPlan {
+pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, overcommit: bool) -> RunPlan {
     let state = parts.node.state();
     let replicas = capacity::in_order(&state, &run.peer);
     let rows = join_all(replicas.iter().map(|replica| row(parts, &state, &run, replica, selection))).await;
@@ -71,7 +72,7 @@ pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection) -> 
     if plan.run.goal == Goal::Failover {
         ask_own_site(parts, &state, &mut plan).await;
     }
-    give_nodes(parts, &state, &mut plan);
+    give_nodes(parts, &state, &mut plan, overcommit);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let none =
@@ -169,17 +170,17 @@ async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
     }
 }
 
-/// Gives each VM that has a replica here its node. One that fits nowhere fails, unless that is forced.
-pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan) {
+/// Gives each VM that has a replica here its node. One that fits nowhere fails, unless memory is to be overcommitted.
+pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan, overcommit: bool) {
     let offers = sight::offers(&parts.node);
     let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).collect();
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
     let fit = capacity::fit(state, replicas, &offers);
     for row in &mut plan.run.vms {
         row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
-        if fit.left_over.contains(&row.vm) && !plan.run.options.force {
-            let short = Refusal::new(Class::Refused, "no_memory", "no node with a copy of it has the memory left");
-            let remedy = "stop other VMs here, or leave some out with --except; --force starts it all the same";
+        if fit.left_over.contains(&row.vm) && !overcommit {
+            let short = Refusal::new(Class::Refused, NO_MEMORY, "no node with a copy of it has the memory left");
+            let remedy = "stop other VMs here, or leave some out with --except; --overcommit starts it all the same";
             (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
         }
     }

@@ -86,6 +86,8 @@ pub struct VmSide {
     pub retained: Retained,
     /// What this node has for the VMs of other sites, as it was last worked out.
     pub offer: Arc<Mutex<Option<Offer>>>,
+    /// The findings about marks that keep VMs from starting here.
+    pub bars: Arc<Mutex<Vec<Note>>>,
     abilities: Arc<OnceCell<Abilities>>,
 }
 
@@ -93,7 +95,15 @@ impl VmSide {
     /// A node's VM service that has not reported yet; `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
         let (reported, retained) = (watch::Sender::new(Arc::default()), Retained::default());
-        Self { service, clock, reported, retained, offer: Arc::default(), abilities: Arc::default() }
+        Self {
+            service,
+            clock,
+            reported,
+            retained,
+            offer: Arc::default(),
+            bars: Arc::default(),
+            abilities: Arc::default(),
+        }
     }
 
     /// The service, to be called; refused on a witness.
@@ -121,7 +131,8 @@ impl VmSide {
     /// What the service notes of `vm`; without one, all its findings. As many as fit into an answer.
     pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
         let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
-        let notes = service.notes().await.unwrap_or_default().into_iter();
+        let bars = self.bars.lock().clone();
+        let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default());
         let mut bytes = 0;
         let fits = |note: &Note| {
             bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();

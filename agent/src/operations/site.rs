@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunState, RunStatus};
+use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
@@ -81,8 +81,12 @@ impl SiteOperations for Agent {
     }
 
     async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal> {
+        self.run_start(request.into(), caller).await
+    }
+
+    async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
         let parts = self.control()?;
-        commands::begin(&parts, request, format!("{caller} at {}", parts.node.name)).await
+        commands::begin(&parts, start, format!("{caller} at {}", parts.node.name)).await
     }
 
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {

@@ -17,7 +17,7 @@ pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
-use crate::site::{Cable, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
+use crate::site::{Bars, Cable, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
@@ -183,6 +183,18 @@ pub trait VmService: Send + Sync + 'static {
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let _ = (vm, reservation);
         Err(not_supported("give a VM its own images back", "VmService::reserve_images"))
+    }
+
+    /// The VMs that are locked here, and those whose images are reserved.
+    async fn bars(&self) -> Result<Bars, Refusal> {
+        Ok(Bars::default())
+    }
+
+    /// Every file that a VM here names at this moment, with all below it. No such file is overwritten or deleted, and
+    /// none at all while this is refused.
+    async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        let vms = self.list().await?;
+        crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
     }
 
     /// Lists or copies a file of a guest.

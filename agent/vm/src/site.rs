@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 pub use landfall_proto::message::site::FoundFiles;
-use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{self, Uses};
+pub use landfall_replica::evidence::{FileUse, User};
 use serde::{Deserialize, Serialize};
 
-use crate::libvirt::layers;
 use crate::service::{Image, ImageFormat, Terms, VmReport};
 
 /// What a host has, and what its VMs take of it.
@@ -99,21 +99,45 @@ pub struct Reservation {
 /// What a VM service says of a VM that would start with a reserved image.
 pub(crate) const HALF_WRITTEN: &str = "an image of this VM is being brought home, and is half written";
 
+/// The code of the finding about such an image.
+pub const HALF_WRITTEN_CODE: &str = "image_half_written";
+/// The code of the finding about a VM that is locked although it is not replicated.
+pub const STRAY_LOCK_CODE: &str = "vm_still_locked";
+
+/// The durable marks that keep VMs from starting on a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Bars {
+    /// The VMs that are locked.
+    pub locked: Vec<VmId>,
+    /// The VMs whose old images are reserved.
+    pub reserved: Vec<VmId>,
+}
+
+/// The files that `vms` have as disks, or below them. Blocks.
+pub(crate) fn uses_of<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
+    let mut uses = Vec::new();
+    for report in vms {
+        let by = User::Vm(report.vm.id, report.vm.name.to_string());
+        for Image { path, format, .. } in &report.images {
+            match format {
+                ImageFormat::Qcow2 => uses.extend(FileUse::of_image(path, &by)?),
+                _ => uses.push(FileUse::named(path.clone(), &by)),
+            }
+        }
+    }
+    Ok(uses)
+}
+
 /// Refuses `images` of `vm` that one of the `others` has as a disk, or below one. Blocks.
 pub(crate) fn refuse_used<'a>(
     vm: VmId,
     images: &[Image],
     others: impl Iterator<Item = &'a VmReport>,
 ) -> Result<(), Refusal> {
-    for other in others.filter(|other| other.vm.id != vm) {
-        let files = |image: &Image| layers::chain(&image.path, image.format == ImageFormat::Qcow2);
-        let mut used = other.images.iter().flat_map(files).map(|layer| real(&layer.path));
-        if let Some(path) = used.find(|path| images.iter().any(|image| real(&image.path) == *path)) {
-            let message = format!("the VM {} uses the image {}", other.vm.name, quoted(&path.to_string_lossy()));
-            return Err(Refusal::new(Class::Refused, "image_in_use", message));
-        }
-    }
-    Ok(())
+    let uses = uses_of(others.filter(|other| other.vm.id != vm && !images.is_empty()));
+    images.iter().try_for_each(|image| evidence::refuse_used(&image.path, &uses, |_| true))
 }
 
 /// `path` without links.

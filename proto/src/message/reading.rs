@@ -89,6 +89,8 @@ impl Note {
             "untrusted_definition",
             "boot_files",
             "definition_differs",
+            "image_half_written",
+            "vm_still_locked",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

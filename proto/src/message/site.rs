@@ -3,11 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{UnixMillis, VmId, VmName};
-use crate::model::{Boot, PromotionId, Proven, SiteRun, VmPlan};
+use crate::level::Form;
+use crate::model::{Boot, DiskSpec, PromotionId, Proven, SiteRun, VmPlan};
 use crate::refusal::Refusal;
 
 /// A request of a paired cluster. It only ever concerns VMs that are replicated between the two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum SiteRequest {
     /// These are the plans of our VMs.
     Plans(Vec<(VmId, VmPlan)>),
@@ -35,6 +37,8 @@ pub enum SiteRequest {
     },
     /// An operator wants this run cancelled.
     Cancel(PromotionId),
+    /// What would you do if the VMs of this run moved to you? Those that are not replicated now have these disks.
+    Rehearse(Form<5>, Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -61,6 +65,7 @@ pub enum SiteAnswer {
 
 /// A request of a member, for a run or for the page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum JobRequest {
     /// What do you see of these VMs?
     Signs(Vec<VmId>),
@@ -83,6 +88,8 @@ pub enum JobRequest {
     Files(FilesRequest),
     /// Keep your newest point of this replica for a moment: a failover is about to begin from it.
     Choose(VmId),
+    /// What would become of the images that this VM has left with you, if it came home with these disks?
+    OldImages(Form<5>, VmId, Vec<DiskSpec>),
 }
 
 /// Which file of a guest is wanted.
@@ -159,6 +166,7 @@ pub struct Sample {
 
 /// The answer to a [`JobRequest`] that has more to say than "done".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum JobAnswer {
     /// To Signs, in the order of the request.
     Signs(Vec<Signs>),
@@ -172,4 +180,6 @@ pub enum JobAnswer {
     Files(FoundFiles),
     /// To Choose: the point's number.
     Chosen(u64),
+    /// To OldImages: a sentence each.
+    Notes(Form<5>, Vec<String>),
 }

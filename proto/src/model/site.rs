@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::plan::shorten;
-use crate::id::{Epoch, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use crate::id::{DiskTarget, Epoch, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use crate::level::Form;
 use crate::model::{Boot, FailoverStep, PointName, Profile, PromotionId, Protection, Proven, VmPlan};
 use crate::refusal::Refusal;
 
@@ -229,6 +230,7 @@ impl SiteRun {
 
 /// A change of what a cluster has committed about its site as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum SiteChange {
     /// Sets or ends the rule that every VM is replicated.
     Protect(Option<Protection>),
@@ -280,4 +282,6 @@ pub enum SiteChange {
         /// The kept points that go.
         drop: Vec<u64>,
     },
+    /// By this failover a VM has come home to these excluded disks. They stay excluded, whatever stood in for them.
+    ExcludedAgain(Form<5>, VmId, PromotionId, Vec<DiskTarget>),
 }

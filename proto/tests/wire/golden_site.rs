@@ -7,8 +7,8 @@ use landfall_proto::message::site::{
     FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest,
 };
 use landfall_proto::model::{
-    Attachment, Boot, Command, FailoverStep, Frequency, Goal, Profile, Progress, Protection, Proven, RunOptions,
-    RunStep, RunVm, SiteChange, SiteRun, VmPlan,
+    Attachment, Boot, Command, DiskSpec, FailoverStep, Frequency, Goal, Profile, Progress, Protection, Proven,
+    RunOptions, RunStep, RunVm, SiteChange, SiteRun, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
@@ -63,6 +63,10 @@ fn run() -> SiteRun {
     }
 }
 
+fn disks() -> Vec<DiskSpec> {
+    vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 1 << 30 }]
+}
+
 fn changes() -> Vec<SiteChange> {
     let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
     vec![
@@ -80,10 +84,11 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::End(1),
         SiteChange::Findings(1, run().findings.unwrap()),
         SiteChange::Arrived { vm: vm(), epoch: epoch(3), point: point_name(), keep: true, drop: vec![4] },
+        SiteChange::ExcludedAgain(Form, vm(), promotion_id(), vec!["vdb".parse().unwrap()]),
     ]
 }
 
-fn site_requests() -> [SiteRequest; 8] {
+fn site_requests() -> [SiteRequest; 9] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -93,6 +98,7 @@ fn site_requests() -> [SiteRequest; 8] {
         SiteRequest::Half(promotion_id()),
         SiteRequest::Failback { run: Box::new(run()), check: false },
         SiteRequest::Cancel(promotion_id()),
+        SiteRequest::Rehearse(Form, Box::new(run()), vec![(vm(), disks())]),
     ]
 }
 
@@ -104,7 +110,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 7] {
+fn job_requests() -> [JobRequest; 8] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         JobRequest::Signs(vec![vm()]),
@@ -114,10 +120,11 @@ fn job_requests() -> [JobRequest; 7] {
         JobRequest::Guest(vm()),
         JobRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
         JobRequest::Choose(vm()),
+        JobRequest::OldImages(Form, vm(), disks()),
     ]
 }
 
-fn job_answers() -> [JobAnswer; 6] {
+fn job_answers() -> [JobAnswer; 7] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -135,6 +142,7 @@ fn job_answers() -> [JobAnswer; 6] {
         JobAnswer::Guest(GuestSigns::Unaskable),
         JobAnswer::Files(FoundFiles { lines: vec!["fstab".into()], left_out: 2, written: Some(("/srv/a".into(), 9)) }),
         JobAnswer::Chosen(5),
+        JobAnswer::Notes(Form, vec!["its disks return".into()]),
     ]
 }
 

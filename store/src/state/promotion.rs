@@ -24,7 +24,7 @@ pub const FILLED_BY: &str = "wait until it is complete; if its primary is gone, 
 /// What is to be done about a VM that is failed over: taking the failover back costs what the VM wrote since.
 pub const KEEP_OR_CANCEL: &str = "at the cluster where the VM runs: to keep it, run `landfall failover complete VM`, \
                                   then `landfall failover reverse VM` (`landfall vm disable VM` if the other cluster \
-                                  is gone); to stop it and discard what it wrote, run `landfall failover cancel VM`";
+                                  is gone); to stop it and set aside what it wrote, run `landfall failover cancel VM`";
 
 /// What a promotion is made of.
 #[derive(Clone, Copy)]
@@ -339,7 +339,7 @@ impl State {
             .field("vm")
             .remedy(
                 "at that cluster: to bring the VM back with all that it wrote, run `landfall failover reverse VM`, \
-                 then `landfall failover planned VM`; to discard what it wrote, run `landfall failover cancel VM`",
+                 then `landfall failover planned VM`; to set aside what it wrote, run `landfall failover cancel VM`",
             )),
         }
     }

@@ -110,11 +110,13 @@ impl State {
         }
         let replica = self.require_replica(vm)?.clone();
         Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
-        let SentAs { limit, mut excluded } = self.site.take_sent_as(vm);
+        let SentAs { limit, mut excluded, regained } = self.site.take_sent_as(vm);
+        let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
+        let spec = replica.vm.clone().without(&regained);
         // The other site may have given a new disk the target of an excluded one.
-        excluded.retain(|target| replica.vm.disks.iter().all(|disk| disk.target != *target));
+        excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {
-            vm: self.at_home(replica.vm.clone()),
+            vm: self.at_home(spec),
             to: replica.primary.clone(),
             frequency: replica.frequency,
             recovery_points: replica.recovery_points,

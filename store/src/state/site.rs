@@ -2,9 +2,9 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
-use landfall_proto::level::Level;
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, KeptPoint, Outcome, Primary, Protection, Proven, SiteChange, SiteRun, VmPlan,
+    Answer, Bandwidth, Boot, KeptPoint, Outcome, Primary, PromotionId, Protection, Proven, SiteChange, SiteRun, VmPlan,
 };
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,8 @@ pub struct SiteState {
 pub(super) struct SentAs {
     pub(super) limit: Option<Bandwidth>,
     pub(super) excluded: Vec<DiskTarget>,
+    /// The failover by which the VM has come home to some of the excluded disks, and these.
+    pub(super) regained: Since<5, Option<(PromotionId, Vec<DiskTarget>)>>,
 }
 
 /// One row of a snapshot.
@@ -105,6 +107,11 @@ impl SiteState {
         }
     }
 
+    /// The disks that `vm` had here but did not send, while it runs elsewhere.
+    pub fn excluded(&self, vm: VmId) -> &[DiskTarget] {
+        self.sent_as.get(&vm).map_or(&[], |options| &options.excluded)
+    }
+
     /// The options with which `vm` was sent from here before it left.
     pub(super) fn take_sent_as(&mut self, vm: VmId) -> SentAs {
         self.sent_as.take(&vm).map(|options| SentAs::clone(&options)).unwrap_or_default()
@@ -161,6 +168,12 @@ impl State {
             SiteChange::Arrived { vm, epoch, point, keep, drop } => {
                 self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
             }
+            SiteChange::ExcludedAgain(_, vm, id, disks) => {
+                if let Some(options) = self.site.sent_as.edit(vm) {
+                    options.regained = Since(Some((*id, disks.clone())));
+                }
+            }
+            _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)
     }
@@ -192,7 +205,8 @@ impl State {
 
     /// Remembers how `primary` is sent, for the day when it is sent from here again.
     pub(super) fn retain_sent_as(&mut self, primary: &Primary) {
-        let options = SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone() };
+        let options =
+            SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone(), regained: Since(None) };
         if self.level >= Level(4) && options != SentAs::default() {
             self.site.sent_as.put(primary.vm.id, options);
         }

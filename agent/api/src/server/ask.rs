@@ -59,7 +59,7 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused>
 }
 
 /// Reads `text` as JSON of `T`, all of it.
-fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
+pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     let shape = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
         let (path, fault) = (error.path().to_string(), error.into_inner());

@@ -57,6 +57,23 @@ pub struct RunRequest {
     pub yes: bool,
 }
 
+/// A [`RunRequest`] with further options. Its JSON is one object with the fields of both.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RunStart {
+    /// What is asked.
+    #[serde(flatten)]
+    pub request: RunRequest,
+    /// Starts VMs although memory is short. Unlike `force`, it lets none run twice.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub overcommit: bool,
+}
+
+impl From<RunRequest> for RunStart {
+    fn from(request: RunRequest) -> Self {
+        Self { request, overcommit: false }
+    }
+}
+
 /// `site cancel`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::failure::ErrorBody;
 use super::next::Need;
-use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStatus};
+use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use super::vm::{RecoveryPoints, VmSelector};
 use super::{Caller, Utc};
 
@@ -23,8 +23,15 @@ pub trait SiteOperations: Send + Sync {
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal>;
     /// Ends that rule. What is replicated stays so.
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal>;
-    /// Begins a run, or finds the one with this goal that is under way.
+    /// Begins a run, or finds the same one under way. Refused while one with other options is.
     async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
+    /// The same with the options that [`RunRequest`] lacks.
+    async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
+        if start.overcommit {
+            return Err(Refusal::invalid("overcommit", "true", "leave it out: this agent does not know it"));
+        }
+        self.run_begin(start.request, caller).await
+    }
     /// How far a run is.
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
     /// Takes a run back.

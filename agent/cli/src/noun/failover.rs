@@ -91,7 +91,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Cancels a failover. In the replica's cluster, it stops the VM and discards what the VM wrote since the failover.
+    /// Cancels a failover. In the replica's cluster, it stops the VM, whose writes stay as a branch for a week.
     /// Then replication continues.
     Cancel {
         /// The VM's name, its UUID, or the first 8 digits of that.

@@ -3,13 +3,14 @@
 use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, path};
 use super::{site_text, vm};
+use crate::amount::{HOUR, Waiting};
 use crate::moment;
 use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
@@ -25,7 +26,7 @@ pub(crate) enum Verb {
         site: String,
         #[command(flatten)]
         points: Points,
-        /// Starts VMs although they may run at their own site, or although memory is short. Default: off.
+        /// Starts VMs although they may run at their own site, so that they run twice. Includes --overcommit. Default: off.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -42,7 +43,7 @@ pub(crate) enum Verb {
         /// When the VMs restart, at most seven days from now. Default: as soon as all are ready. Example: --start 22:00
         #[arg(long, value_name = "TIME", value_parser = moment::coming)]
         start: Option<Utc>,
-        /// Brings them home although memory is short there. Default: off.
+        /// The same as --overcommit. Default: off.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -70,15 +71,18 @@ pub(crate) enum Verb {
         #[arg(value_name = "ID")]
         run: Option<RunSelector>,
     },
-    /// Takes a run back. A failover is cancelled in reverse order, and what its VMs wrote is discarded. A failback stops
-    /// if no VM is handed over yet.
+    /// Takes a run back. A failover stops the VMs that it started, in reverse order; what they wrote stays as a branch for
+    /// a week. A failback stops if no VM is handed over yet.
     Cancel {
-        /// The run's number. Default: the one under way, or else the last failover.
+        /// The run's number. Default: the one under way, or else the last one that was no drill.
         #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
         run: RunSelector,
         /// Only shows what would be taken back. Default: off.
         #[arg(long)]
         dry_run: bool,
+        /// Waits until it is taken back. Default: on.
+        #[arg(long)]
+        wait: bool,
         #[command(flatten)]
         sure: Confirmation,
     },
@@ -113,6 +117,8 @@ pub(crate) struct Protect {
     /// Does not ask. A script is never asked. Default: off.
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    waiting: Waiting<{ 24 * HOUR }>,
 }
 
 #[derive(Debug, Default, Args)]
@@ -136,6 +142,12 @@ pub(crate) struct Common {
     /// Only shows what would be done, and what prevents it. Default: off.
     #[arg(long)]
     dry_run: bool,
+    /// Starts VMs although memory is short. Default: off.
+    #[arg(long)]
+    overcommit: bool,
+    /// Watches the run until it has its result. Default: on.
+    #[arg(long, conflicts_with = "no_wait")]
+    wait: bool,
     /// Returns once the run has begun. Default: off.
     #[arg(long)]
     no_wait: bool,
@@ -163,21 +175,21 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Protect(asked) => return protect(asked, session).await,
         Verb::Status { run: None } => return session.read::<SiteStatus>("/v1/site").await,
         Verb::Status { run: Some(run) } => return session.read::<RunStatus>(&path(run, "")).await,
-        Verb::Cancel { run, dry_run, sure } => return site_run::cancel(run, dry_run, sure, session).await,
+        Verb::Cancel { run, dry_run, sure, .. } => return site_run::cancel(run, dry_run, sure, session).await,
         Verb::Report { run } => return session.read::<RunReport>(&path(run, "/report")).await,
     };
-    let Common { except, peer, dry_run, no_wait } = common;
+    let Common { except, peer, dry_run, overcommit, no_wait, .. } = common;
     let peer = match peer {
         Some(peer) => Some(peer.paired_cap("peer", session).await?),
         None => None,
     };
     let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
-    site_run::begin(request, !no_wait, session).await
+    site_run::begin(RunStart { request, overcommit }, !no_wait, session).await
 }
 
 async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {
     const PATH: &str = "/v1/site/protection";
-    let Protect { to, frequency, recovery_points, except, off, dry_run, yes } = asked;
+    let Protect { to, frequency, recovery_points, except, off, dry_run, yes, waiting } = asked;
     if off {
         let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "ending the rule").await?;
         return session.print::<SiteStatus>(&answer);
@@ -195,9 +207,14 @@ async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended>
         console.confirm("Continue?")?;
     }
     let answer = session.ask_to_end(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
-    if !session.prints_tables() {
-        return Ok(session.console().data(&answer.line())?);
+    if session.prints_tables() {
+        let text = site_text::protected(&answer.shape()?, dry_run).text(&session.console().style);
+        session.console().data(text.as_bytes())?;
+    } else {
+        session.console().data(&answer.line())?;
     }
-    let text = site_text::protected(&answer.shape()?, dry_run).text(&session.console().style);
-    Ok(session.console().data(text.as_bytes())?)
+    match waiting.limit().filter(|_| !dry_run) {
+        Some(limit) => site_run::first_points(limit, session).await,
+        None => Ok(()),
+    }
 }

@@ -5,7 +5,12 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use hyper::Method;
-use landfall_api::shapes::run::{RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep};
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::run::{
+    RunCancel, RunRequest, RunResult, RunSelector, RunStart, RunState, RunStatus, RunStep,
+};
+use landfall_api::shapes::vm::{VmRole, VmStatus};
+use landfall_api::shapes::wait::timed_out;
 use landfall_proto::{Class, Refusal};
 
 use super::site_text;
@@ -43,15 +48,17 @@ fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<Stri
     Ok(Some(console.prompt(&format!("Type {site} to continue:"))).filter(|typed| !typed.is_empty()))
 }
 
-pub(super) async fn begin(mut request: RunRequest, waits: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn begin(mut start: RunStart, waits: bool, session: &mut Session<'_>) -> Result<(), Ended> {
     const PATH: &str = "/v1/site/runs";
-    if !request.yes && !request.dry_run && request.name.is_none() && session.console().can_ask() {
-        let dry_run = RunRequest { dry_run: true, ..request.clone() };
-        let plan = session.ask_to_end(Method::POST, PATH, Some(&dry_run), None, "checking").await?.shape()?;
-        request.name = typed_name(&plan, session)?;
+    let RunRequest { yes, dry_run, .. } = start.request;
+    if !yes && !dry_run && start.request.name.is_none() && session.console().can_ask() {
+        let mut check = start.clone();
+        check.request.dry_run = true;
+        let plan = session.ask_to_end(Method::POST, PATH, Some(&check), None, "checking").await?.shape()?;
+        start.request.name = typed_name(&plan, session)?;
     }
-    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "beginning").await?;
-    if request.dry_run || !waits {
+    let answer = session.ask_to_end(Method::POST, PATH, Some(&start), None, "beginning").await?;
+    if dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }
     watch(answer.shape()?, session).await
@@ -77,6 +84,20 @@ pub(super) async fn cancel(
     let ended = follow(answer.shape()?, session).await?;
     let faults = ended.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::fault_of).collect();
     finish(&ended, faults, session)
+}
+
+/// Waits until every VM that is sent from this site has a recovery point.
+pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
+    let begun = Instant::now();
+    loop {
+        let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
+        let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
+        let Some(vm) = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none()) else { return Ok(()) };
+        if begun.elapsed() >= limit.duration() {
+            return Err(timed_out("the rule is set", &format!("{} has no recovery point yet", vm.name), limit).into());
+        }
+        tokio::time::sleep(4 * POLL).await;
+    }
 }
 
 /// Exits with 1 unless the run succeeds.

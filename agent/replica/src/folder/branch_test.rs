@@ -1,7 +1,5 @@
 //! Branches: they outlive retention, copies that take the replica's place, and nothing but an operator's word.
 
-use landfall_proto::model::PointName;
-
 use super::super::import::Import;
 use super::super::test_primary::{Primary, VM, check_points, listed};
 use super::*;
@@ -37,8 +35,7 @@ impl Site {
         store.set_recovery_points(1).unwrap();
         self.point(&mut store);
         let point = PointName { sequence: 1, root: store.manifest().point(1).unwrap().root };
-        store.begin_run(RUN, point, false).unwrap().make(&|_| false, &mut |_| Ok(())).unwrap();
-        store.retain_branch(RUN).unwrap();
+        store.hold_point(RUN, point).unwrap();
         assert_eq!((store.runs(), store.branches()), (vec![], vec![RUN]));
         for _ in 0..3 {
             self.point(&mut store);
@@ -55,9 +52,10 @@ fn a_branch_keeps_its_point_over_a_restart_until_it_is_removed() {
     site.point(&mut store);
     assert_eq!((store.branches(), listed(&store)[0]), (vec![RUN], 1));
     check_points(&store, &site.primary.history);
-    assert!(!store.drop_branch(OTHER).unwrap());
-    assert!(store.drop_branch(RUN).unwrap());
-    assert!(!store.drop_branch(RUN).unwrap());
+    let evidence = described(&site.replica())[0].discarded(&Ok(Vec::new())).unwrap();
+    assert!(!store.drop_branch(OTHER, &evidence).unwrap());
+    assert!(store.drop_branch(RUN, &evidence).unwrap());
+    assert!(!store.drop_branch(RUN, &evidence).unwrap());
     assert_eq!((store.branches().len(), listed(&store).len()), (0, 2), "its point goes with it");
     check_points(&store, &site.primary.history);
     assert!(!names_in(&site.replica()).iter().any(|name| name.contains(&RUN.to_string())));
@@ -91,9 +89,10 @@ fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
     assert_eq!((store.branches(), branches_in(&here).len()), (vec![RUN], 0), "beside it, and told of");
     let kept = kept_beside(&here);
     assert!(kept.len() == 1 && kept[0].join(name(RUN)).join("images").exists(), "{kept:?}");
-    assert!(!store.drop_branch(RUN).unwrap());
-    assert!(remove_from(&here, RUN).unwrap());
-    assert!(!remove_from(&here, RUN).unwrap());
+    let evidence = described(&here)[0].discarded(&Ok(Vec::new())).unwrap();
+    assert!(!store.drop_branch(RUN, &evidence).unwrap());
+    assert!(remove_from(&here, RUN, &evidence).unwrap());
+    assert!(!remove_from(&here, RUN, &evidence).unwrap());
     assert_eq!((kept_beside(&here).len(), store.branches().len()), (0, 0));
     check_points(&store, &site.primary.history);
 }

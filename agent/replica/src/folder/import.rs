@@ -27,7 +27,7 @@ use landfall_proto::{Code, Refusal};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::alike::Parts;
-use super::branch::{branches_in, kept_name};
+use super::branch::{branches_in, kept_name, refuse_named};
 use super::chain;
 use super::check::Checked;
 use super::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
@@ -78,6 +78,7 @@ impl Import {
     pub fn begin(folder: &Path, vm: VmId, listing: CopyListing) -> Result<Self, Refusal> {
         check_list(&listing)?;
         let temporary = temporary(folder, vm);
+        refuse_named(folder)?;
         remove_folder(&temporary)?;
         fs::create_dir_all(&temporary).map_err(|error| fault("create", &temporary, &error))?;
         let layout = Layout::new(&temporary);
@@ -283,6 +284,7 @@ impl Import {
             return durable::sync_folder(parent);
         }
         let _lock = FolderLock::take(&Layout::new(to))?;
+        refuse_named(to)?;
         if !branches_in(to).is_empty() {
             // Nobody removes them but an operator, and they need the files beside them. Whoever takes a copy is in no
             // in-sync set: that nothing is in its place for a moment costs another copy at worst.

@@ -14,6 +14,7 @@
 //!   proofs                          when each point was last read back, what was damaged, how the files looked last
 //!   sweep                           since when every byte was read back, and where that reading goes on
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)
+//!   branch-<id>/                    what was a run, and stays (`branch`)
 //!   old-images                      what is known of the images that the VM had here before it left (`old_images`)
 //!   staged.log                      a change set that is being staged or is staged
 //!   applying.log                    one that is being applied
@@ -35,6 +36,7 @@ pub mod base;
 pub mod branch;
 pub mod chain;
 mod check;
+pub mod closing;
 pub mod copy;
 pub mod diff;
 pub mod export;

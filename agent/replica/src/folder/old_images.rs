@@ -1,26 +1,29 @@
 //! The images that a VM had on this node before it left, and bringing them up to a point so that it runs from them again.
 //!
 //! The record says what each image holds. It says "unknown" before the first byte is written, and names the new point only
-//! after all that was written has been read back. After a crash the image is compared with the point, leaf by leaf.
-//! Everything here blocks.
+//! after all that was written has been read back from the disk. After a crash the image is compared with the point, leaf
+//! by leaf. Everything here blocks.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use landfall_proto::id::Root;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::model::{DiskSpec, PointName, PromotionId};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::branch;
 use super::diff::disk_difference;
 use super::export::{PinnedPoint, Progress};
 use super::manifest::DiskEntry;
 use super::read_back::{self, sound_leaves};
 use super::store::ReplicaStore;
+use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::image::durable::{self, fault};
 use crate::image::qemu::Writable;
-use crate::image::{FileStamp, HashIndex, Image, LEAF_BYTES, Readable};
+use crate::image::unchanged::{Volumes, uncache};
+use crate::image::{FileStamp, HashIndex, Image, LEAF_BYTES, Readable, links};
 
 const RECORD: &str = "old-images";
 
@@ -29,10 +32,14 @@ const RECORD: &str = "old-images";
 pub struct OldImages {
     /// The failover by which the VM left.
     pub left_by: PromotionId,
-    /// The point that was made of the images, as long as it is the only other place with what they have.
-    unheld: Option<PointName>,
-    /// Whether that point is held as the branch `left_by`.
+    /// The point that was made of the images, until it has been read back.
+    #[serde(rename = "unheld")]
+    unverified: Option<PointName>,
+    /// Whether that point was made the branch `left_by`. If the branch is gone, it was discarded or has expired.
     pub is_held: bool,
+    /// Whether the other site got all that the images held, so that the branch expires.
+    #[serde(default)]
+    pub was_sent: bool,
     images: Vec<OldImage>,
     #[serde(skip)]
     file: PathBuf,
@@ -43,61 +50,121 @@ struct OldImage {
     image: Image,
     /// The point whose disk it holds, and that disk's root; `None` while it is being written.
     holds: Option<(u64, Root)>,
-    /// Whether it has been hashed since the VM left.
-    is_checked: bool,
-    /// When its file was last written then.
-    written_nanos: Option<i128>,
+    /// Its files when that was last known; `None` if it has not been hashed since the VM left.
+    #[serde(default)]
+    stamps: Option<Vec<FileStamp>>,
+}
+
+/// What the writing of old images works with.
+pub struct Writing<'a> {
+    /// The point that they are to hold.
+    pub to: &'a PinnedPoint,
+    /// Those of [`OldImages::points`] that are still listed.
+    pub earlier: &'a [PinnedPoint],
+    /// Who else uses files of this host, as [`with_neighbours`] gives it.
+    pub uses: &'a Uses,
+    /// The volumes that have been held since an earlier writing.
+    pub volumes: &'a mut Volumes,
+}
+
+/// `uses` with the images in the folders of `images`, and with the loop devices.
+pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
+    let mut uses = uses?;
+    let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
+    let beside = images.iter().filter(|image| image.path.exists()).map(|image| links::beside(&image.path));
+    for (other, needed) in beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().chain(shown) {
+        let by = User::Image(other);
+        uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &by) }));
+    }
+    Ok(uses)
+}
+
+/// Refuses `images` that cannot take the `disks` of their VM, as far as that shows without reading them. Both the plan
+/// and the run ask this.
+pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: &mut Volumes) -> Result<(), Refusal> {
+    for image in images {
+        let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
+        if !image.path.exists() {
+            return Err(unusable(image, "is missing"));
+        }
+        if image.bytes != disk.bytes {
+            return Err(unusable(image, "has another size than the disk has now"));
+        }
+        links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
+        volumes.hold(&image.path)?;
+    }
+    Ok(())
 }
 
 impl ReplicaStore {
-    /// Records that `images` hold the point `sequence`. With `is_branch` the other site never got that content.
+    /// Records that `images` hold the point `sequence`. The other site began with the content `sent`.
     pub fn record_old_images(
         &self,
         left_by: PromotionId,
-        is_branch: bool,
+        sent: Root,
         sequence: u64,
         images: &[Image],
     ) -> Result<(), Refusal> {
         let point = self.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
         let old = |image: &Image| {
             let holds = Some((sequence, point.disk(&image.target)?.root));
-            Some(OldImage { image: image.clone(), holds, is_checked: false, written_nanos: None })
+            Some(OldImage { image: image.clone(), holds, stamps: None })
         };
-        let (images, file) = (images.iter().filter_map(old).collect(), self.layout().path(RECORD));
-        let unheld = is_branch.then_some(PointName { sequence, root: point.root });
-        OldImages { left_by, unheld, is_held: false, images, file }.save()
+        let old = OldImages {
+            left_by,
+            unverified: Some(PointName { sequence, root: point.root }),
+            is_held: false,
+            was_sent: point.root == sent,
+            images: images.iter().filter_map(old).collect(),
+            file: self.layout().path(RECORD),
+        };
+        old.save()
     }
 
     /// The record of the images with which the VM left by `left_by`.
     pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
-        let file = self.layout().path(RECORD);
-        let found: OldImages = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
-        (found.left_by == left_by).then_some(OldImages { file, ..found })
+        OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
     }
 
-    /// The VM runs from its images again, so the record says nothing any more.
-    pub fn forget_old_images(&self) -> Result<(), Refusal> {
-        durable::remove(&self.layout().path(RECORD))?;
-        durable::sync_folder(self.layout().folder())
-    }
-
-    /// Keeps what only the old copy wrote as a branch, which stays until an operator removes it.
-    pub fn hold_old_point(&mut self, old: &mut OldImages) -> Result<(), Refusal> {
-        let Some(point) = old.unheld.filter(|_| !old.is_held) else { return Ok(()) };
-        if !self.branches.contains_key(&old.left_by) {
-            if self.manifest.point(point.sequence).is_none() {
-                let message = "only the old images have what the old copy wrote: its recovery point is gone";
-                return Err(Refusal::new(Class::Refused, "old_point_gone", message));
-            }
-            self.begin_run(old.left_by, point, false)?.make(&|_| false, &mut |_| Ok(()))?;
-            self.retain_branch(old.left_by)?;
+    /// Keeps what the images hold as a branch. If the other site got all of it, the branch expires at `until`, which
+    /// moves on until the first of them is written.
+    pub fn hold_old_point(&mut self, old: &mut OldImages, until: UnixMillis) -> Result<(), Refusal> {
+        if !old.is_held {
+            // After a planned move, version 0.2.0 named the point only with each image.
+            old.was_sent |= old.unverified.is_none();
+            let sequence = old.unverified.map(|point| point.sequence).or(old.points().next());
+            let Some(point) = sequence.and_then(|sequence| self.manifest.point(sequence)) else { return Ok(()) };
+            let point = PointName { sequence: point.sequence, root: point.root };
+            self.hold_point(old.left_by, point)?;
+            (old.unverified, old.is_held) = (Some(point), true);
         }
-        old.is_held = true;
+        let folder = branch::place(self.folder(), old.left_by);
+        if old.was_sent && old.unverified.is_some() && folder.exists() {
+            branch::set_expiry(&folder, Some(until))?;
+        }
         old.save()
     }
 }
 
 impl OldImages {
+    /// The record in the `folder` of a replica, which need not be open.
+    pub fn read(folder: &Path) -> Option<Self> {
+        let file = folder.join(RECORD);
+        let found: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+        Some(Self { file, ..found })
+    }
+
+    /// Removes the record: the VM runs from its images again, or never will.
+    pub fn forget(self) -> Result<(), Refusal> {
+        durable::remove(&self.file)?;
+        durable::sync_folder(durable::folder_of(&self.file))
+    }
+
+    /// Forgets the images of `excluded` disks, which version 0.2.0 could record.
+    pub fn leave_out(&mut self, excluded: &[DiskTarget]) {
+        self.images.retain(|old| !excluded.contains(&old.image.target));
+    }
+
     /// The images.
     pub fn images(&self) -> Vec<Image> {
         self.images.iter().map(|old| old.image.clone()).collect()
@@ -113,102 +180,105 @@ impl OldImages {
         self.images.iter().filter_map(|old| Some(old.holds?.0))
     }
 
-    /// Writes into the images what differs from `to`. `earlier` has those of [`OldImages::points`] that are still
-    /// listed. `progress` gets the percent.
-    pub fn update(&mut self, to: &PinnedPoint, earlier: &[PinnedPoint], progress: Progress<'_>) -> Result<(), Refusal> {
-        let disks = self.images.iter().filter_map(|old| Some((&old.image, to.entry().disk(&old.image.target)?)));
-        if let Some((image, _)) = disks.clone().find(|(image, disk)| image.bytes != disk.bytes) {
-            return Err(unusable(image, "has another size than the disk has now"));
-        }
-        if let Some(point) = self.unheld {
-            // A branch that is gone was discarded by an operator.
-            let held = earlier.iter().find(|held| held.entry().sequence == point.sequence);
+    /// Writes into the images what differs from the point. `progress` gets the percent, and may end it.
+    pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+        let to = writing.to.entry();
+        let disks: Vec<_> =
+            to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
+        refuse_unfit(&self.images(), &disks, writing.uses, writing.volumes)?;
+        if let Some(point) = self.unverified.filter(|_| self.is_held) {
+            let held = writing.earlier.iter().find(|held| held.entry().sequence == point.sequence);
             held.map_or(Ok(()), |held| held.verify(&mut |_| progress(0)))?;
-            self.unheld = None;
+            self.unverified = None;
         }
+        let due = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
+        let due: Vec<(usize, &DiskEntry)> = due.collect();
         // All of them before any is written: a VM that cannot come home keeps its images as they are.
-        for at in 0..self.images.len() {
-            self.check(at, &mut |_| progress(0))?;
+        for (at, _) in &due {
+            self.evidence(*at, writing, &mut |_| progress(0))?;
         }
-        let (all, mut done) = (self.images.iter().map(|old| old.image.bytes).sum::<u64>().max(1), 0);
-        for at in 0..self.images.len() {
-            let Image { target, bytes, .. } = self.images[at].image.clone();
-            if let Some(disk) = to.entry().disk(&target) {
-                let mut within = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(all)) as u64);
-                self.write(at, (to, disk), earlier, &mut within)?;
+        let all = due.iter().map(|(_, disk)| disk.bytes).sum::<u64>().max(1);
+        let mut done = 0;
+        for (at, disk) in due {
+            let mut within = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(all)) as u64);
+            if self.images[at].holds.is_none_or(|(_, root)| root != disk.root) {
+                // Again, because writing the images before it may have taken hours.
+                let evidence = self.evidence(at, writing, &mut |_| within(0))?;
+                self.write(at, (disk, &evidence), writing, &mut within)?;
+                self.images[at].stamps = Some(writing.volumes.record(&self.images[at].image.path)?);
             }
-            done += bytes;
+            self.images[at].holds = Some((to.sequence, disk.root));
+            self.save()?;
+            done += disk.bytes;
         }
-        self.save()
+        Ok(())
     }
 
-    /// Refuses an image that does not hold what the record says: what it has instead is nowhere else.
-    fn check(&mut self, at: usize, progress: Progress<'_>) -> Result<(), Refusal> {
-        let old = &mut self.images[at];
-        let written_nanos = last_written(&old.image)?;
-        let Some((_, root)) = old.holds.filter(|_| !old.is_checked || old.written_nanos != written_nanos) else {
-            return Ok(());
+    /// The evidence that an image may be overwritten. It is hashed unless it is known to be unchanged.
+    fn evidence(&mut self, at: usize, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<Evidence, Refusal> {
+        let OldImage { image, holds, stamps } = &mut self.images[at];
+        let is_unchanged = match (*holds, stamps.as_deref()) {
+            // It is half written, and has been barred since.
+            (None, _) => true,
+            (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
+            (Some((_, root)), _) => {
+                uncache(&image.path)?;
+                let found = read_back::root(&Writable::open(image)?, &mut |piece, _| progress(piece.offset))?;
+                *stamps = (found == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
+                stamps.is_some()
+            }
         };
-        let image = Writable::open(&old.image)?;
-        let found = read_back::root(&image, &mut |piece, _| progress(piece.offset));
-        image.close();
-        if found? != Some(root.0) {
-            return Err(unusable(&old.image, "was changed after the VM had left"));
-        }
-        (old.is_checked, old.written_nanos) = (true, last_written(&old.image)?);
-        Ok(())
+        let data = Data::Copied { is_unchanged, is_held: self.is_held };
+        evidence::decide(links::written(&image.path)?.into_iter().map(|file| (file, data)).collect(), writing.uses)
     }
 
     fn write(
         &mut self,
         at: usize,
-        (to, disk): (&PinnedPoint, &DiskEntry),
-        earlier: &[PinnedPoint],
+        (disk, evidence): (&DiskEntry, &Evidence),
+        &Writing { to, earlier, .. }: &Writing<'_>,
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
-        let (OldImage { image, holds, .. }, sequence) = (self.images[at].clone(), to.entry().sequence);
-        if holds.is_none_or(|(_, root)| root != disk.root) {
-            let lost = || to.damaged(disk, 0..disk.bytes, "its leaf hashes are lost");
-            let (leaves, source) = (sound_leaves(to.layout(), disk).ok_or_else(lost)?, to.open(disk)?);
-            let written = Writable::open(&image)?;
-            let is_base = |point: &&PinnedPoint| {
-                holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
-            };
-            let ranges = match earlier.iter().find(is_base) {
-                Some(base) => whole_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
-                None => differing(&written, 0..disk.bytes, &leaves, progress)?,
-            };
-            self.images[at].holds = None;
-            self.save()?;
-            for range in &ranges {
-                read_back::compare(&source, range.clone(), &leaves, &mut |piece, wrong| match wrong.first() {
-                    Some((range, why)) => Err(to.damaged(disk, range.clone(), why)),
-                    None => {
-                        written.write_at(piece.offset, piece.length, piece.data).and_then(|()| progress(piece.offset))
-                    }
-                })?;
-            }
-            written.flush()?;
-            for range in ranges {
-                if !differing(&written, range, &leaves, &mut |_| Ok(()))?.is_empty() {
-                    return Err(unusable(&image, "does not give back what was written into it"));
+        let OldImage { image, holds, .. } = self.images[at].clone();
+        let lost = || to.damaged(disk, 0..disk.bytes, "its leaf hashes are lost");
+        let leaves = sound_leaves(to.layout(), disk).ok_or_else(lost)?;
+        let source = to.open(disk)?;
+        let written = Writable::open(&image)?;
+        let is_base = |point: &&PinnedPoint| {
+            holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
+        };
+        let ranges = match earlier.iter().find(is_base) {
+            Some(base) => whole_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
+            None => differing(&written, 0..disk.bytes, &leaves, progress)?,
+        };
+        self.images[at].holds = None;
+        self.save()?;
+        for range in &ranges {
+            read_back::compare(&source, range.clone(), &leaves, &mut |piece, wrong| match wrong.first() {
+                Some((range, why)) => Err(to.damaged(disk, range.clone(), why)),
+                None => {
+                    progress(piece.offset)?;
+                    written.write_at(evidence, piece.offset, piece.length, piece.data)
                 }
-            }
-            written.close();
+            })?;
         }
-        let written_nanos = last_written(&image)?;
-        self.images[at] = OldImage { image, holds: Some((sequence, disk.root)), is_checked: true, written_nanos };
-        self.save()
+        written.flush()?;
+        // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
+        drop(written);
+        uncache(&image.path)?;
+        let written = Writable::open(&image)?;
+        for range in ranges {
+            if !differing(&written, range, &leaves, progress)?.is_empty() {
+                return Err(unusable(&image, "does not give back what was written into it"));
+            }
+        }
+        Ok(())
     }
 
     fn save(&self) -> Result<(), Refusal> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| fault("write", &self.file, &error.into()))?;
         durable::replace(&self.file, &bytes)
     }
-}
-
-fn last_written(image: &Image) -> Result<Option<i128>, Refusal> {
-    Ok(FileStamp::of(&image.path)?.map(|stamp| stamp.mtime_nanos))
 }
 
 /// The leaves of `content` within `range` that do not have their hashes, joined.

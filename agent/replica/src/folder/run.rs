@@ -8,7 +8,7 @@
 //!   run-<id>/network     what its adapters have, once that is decided
 //!   run-<id>/seed.img    what the guest is told of it
 //!   branch-<id>/         what was a run, of a branch that was not kept: see `branch`
-//!   taken-<id>           the disks of the VM that ran here until the promotion <id> are a point
+//!   taken-<id>           the disks of the VM that ran here until the promotion <id> are a point: see `closing`
 //! ```
 //!
 //! An overlay is there at once and keeps its point from being de-listed. A raw image is for commands that know nothing
@@ -24,22 +24,24 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::refusal::Class;
 
+use super::branch::{EXPIRES, branches_in};
 use super::chain;
 use super::export::PinnedPoint;
 use super::layout::Layout;
 use super::manifest::PointEntry;
 use super::pins::{Pin, Shared};
 use super::store::{ReplicaStore, list};
+use crate::evidence::Evidence;
 use crate::image::durable::{self, fault};
 
 /// What the name of a test's folder begins with, and that of a failover's. Only the former is ever a leftover.
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
-/// What the name of the file begins with that says since which promotion the VM's old disks are a point here.
-const TAKEN_PREFIX: &str = "taken-";
 const NEEDS: &str = "needs";
 const OWN: &str = "own";
-const IMAGES: &str = "images";
+pub(super) const IMAGES: &str = "images";
+/// The files that Landfall keeps of a run beside its images.
+const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
 /// The end of the name of a run's folder that does not say yet what it needs.
 const BEGUN: &str = ".begun";
 
@@ -65,23 +67,75 @@ fn run_of(name: &str) -> Option<(PromotionId, bool)> {
     Some((PromotionId(number), test))
 }
 
+/// The runs in the folder of a replica, and whether each is a test. One that stays in its place as a branch is none.
+fn runs_in(folder: &Path) -> Vec<(PromotionId, bool)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let runs = entries.filter_map(|entry| run_of(entry.file_name().to_str()?));
+    runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
+}
+
 /// The tests whose images are in the folder of a replica, which need not be open.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
-    let names =
-        fs::read_dir(folder).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter_map(|name| run_of(&name).filter(|(_, test)| *test).map(|(id, _)| id)).collect()
+    runs_in(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
+}
+
+/// Whether the images of a failover are in the folder of a replica, which need not be open.
+pub fn has_failovers(folder: &Path) -> bool {
+    runs_in(folder).iter().any(|(_, test)| !test)
+}
+
+/// Every file in `folder` and below it.
+pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    let failed = |error| fault("list", folder, &error);
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(failed)?;
+        match entry.file_type().map_err(failed)?.is_dir() {
+            true => files.extend(files_in(&entry.path())?),
+            false => files.push(entry.path()),
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Whether a file in the `folder` of a run is one of Landfall's records, or an image that is still being made.
+pub(super) fn is_record(folder: &Path, file: &Path) -> bool {
+    let is_it = |record: PathBuf| file == record || file == durable::temporary(&record);
+    RECORDS.iter().any(|name| is_it(folder.join(name))) || file.starts_with(durable::temporary(&folder.join(IMAGES)))
+}
+
+/// Removes the `folder` of the run or branch `id`: the only way by which their files go.
+pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+    files_in(folder)?.iter().try_for_each(|file| evidence.require(file))?;
+    // By one rename first: a crash must not leave half of it under its name.
+    let going = folder.with_file_name(format!("{}{BEGUN}", run_name(id, false)));
+    remove_folder(&going)?;
+    if folder.exists() {
+        durable::rename(folder, &going)?;
+    }
+    durable::sync_folder(durable::folder_of(folder))?;
+    remove_folder(&going)
 }
 
 /// Finds the runs in a folder and keeps the points that they need; removes what a crash left of one that was begun.
 pub(super) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
     let layout = &shared.layout;
     let mut runs = Runs::new();
+    let branches = branches_in(layout.folder());
     for name in list(layout)? {
         if name.strip_suffix(BEGUN).and_then(run_of).is_some() {
             remove_folder(&layout.path(&name))?;
         }
-        let Some((id, test)) = run_of(&name) else { continue };
-        runs.insert(id, Held { test, pin: needed(shared, &name)?.map(|point| Pin::new(shared, vec![point], false)) });
+        let Some((id, test)) = run_of(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
+        runs.insert(
+            id,
+            Held { test, pin: needed(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)) },
+        );
     }
     Ok(runs)
 }
@@ -96,8 +150,8 @@ pub struct NetworkPlaces {
 }
 
 /// The point that the images in a folder are based on, if they are.
-pub(super) fn needed(shared: &Shared, name: &str) -> Result<Option<u64>, Refusal> {
-    let needs = shared.layout.path(name).join(NEEDS);
+pub(super) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
+    let needs = folder.join(NEEDS);
     match fs::read_to_string(&needs) {
         Ok(text) => {
             let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
@@ -115,12 +169,15 @@ pub struct OwnDisks {
     pub disks: Vec<DiskTarget>,
     /// Whether the VM has no others.
     pub is_all: bool,
-    /// Why there are none.
+    /// What the run says of them, such as why there are none.
     pub why_not: Option<String>,
+    /// Those of them that are excluded from replication: the point has what stood in for them.
+    #[serde(default)]
+    pub excluded: Vec<DiskTarget>,
 }
 
 /// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.
-pub(super) fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
+fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
     let path = folder.join(OWN);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
     serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))
@@ -190,45 +247,12 @@ impl ReplicaStore {
     }
 
     /// Removes a run with all that was written into it.
-    pub fn end_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
+    pub(super) fn end_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
-        remove_folder(&self.layout().path(&run_name(id, held.test)))?;
-        durable::sync_folder(self.layout().folder())?;
+        remove_run(&self.layout().path(&run_name(id, held.test)), id, evidence)?;
         self.accept_labels();
         self.runs.remove(&id);
         Ok(())
-    }
-
-    /// Remembers that the disks of the VM that ran here until the promotion `id` are a point. Images that an earlier
-    /// failover made for it are not needed any more and go; those of a branch are kept.
-    pub fn record_taken(&mut self, id: PromotionId, branch: bool) -> Result<(), Refusal> {
-        let name = format!("{TAKEN_PREFIX}{id}");
-        for earlier in
-            list(self.layout())?.iter().filter(|earlier| earlier.starts_with(TAKEN_PREFIX) && **earlier != name)
-        {
-            durable::remove(&self.layout().path(earlier))?;
-        }
-        durable::replace(&self.layout().path(&name), if branch { b"branch" } else { b"" })
-    }
-
-    /// Whether that is remembered.
-    pub fn has_taken(&self, id: PromotionId) -> bool {
-        self.layout().path(&format!("{TAKEN_PREFIX}{id}")).exists()
-    }
-
-    /// Removes the images of failovers whose VM has left and whose content is a point, or keeps them as a branch.
-    pub fn reconcile_taken(&mut self, id: PromotionId) -> Result<(), Refusal> {
-        let note = self.layout().path(&format!("{TAKEN_PREFIX}{id}"));
-        let branch = fs::read(&note).map_err(|error| fault("read", &note, &error))? == b"branch";
-        if branch {
-            return self.retain_failovers();
-        }
-        self.failovers().into_iter().try_for_each(|run| self.end_run(run))
-    }
-
-    /// The runs that are no tests.
-    pub(super) fn failovers(&self) -> Vec<PromotionId> {
-        self.runs.iter().filter(|(_, held)| !held.test).map(|(id, _)| *id).collect()
     }
 
     /// The runs of this replica.

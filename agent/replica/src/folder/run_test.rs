@@ -6,6 +6,7 @@ use std::path::Path;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{PointName, PromotionId};
 
+use super::closing::{End, Host};
 use super::test_primary::{Primary, VM, check_points, listed};
 use super::*;
 use crate::image::Source;
@@ -63,7 +64,8 @@ fn an_overlay_keeps_its_point_while_replication_goes_on_and_over_a_restart() {
     check_overlays(&run, &primary.history[&1]);
     check_points(&store, &primary.history);
     drop(run);
-    store.end_run(RUN).unwrap();
+    let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
+    assert_eq!(store.close_run(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
     store.set_recovery_points(1).unwrap();
     primary.replicate(&mut store).unwrap();
     assert_eq!(listed(&store).len(), 2);
@@ -180,7 +182,8 @@ fn files_that_are_relabelled_under_a_run_are_not_read_again_but_written_ones_are
     let mut store = ReplicaStore::open(&replica, VM).unwrap();
     assert!(store.suspects().is_empty(), "while the agent was away");
     relabel();
-    store.end_run(RUN).unwrap();
+    let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
+    assert_eq!(store.close_run(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
     assert!(cycle(&mut store).is_empty(), "at the stop");
 
     drop(store.begin_run(RUN, name(&store, 2), true).unwrap());

@@ -36,7 +36,7 @@ impl ReplicaStore {
     /// test or a failover stands on the files, that alone is no reason to read them.
     pub(super) fn accept_labels(&mut self) {
         let layout = self.layout().clone();
-        if !self.runs.is_empty()
+        if !(self.runs.is_empty() && self.branches.is_empty())
             && self.proofs.accept_labels(&layout)
             && let Err(refusal) = self.proofs.save_lightly(&layout)
         {

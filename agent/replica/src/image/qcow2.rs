@@ -103,11 +103,11 @@ pub fn conversion(path: &Path, format: &str) -> String {
     )
 }
 
-fn be32(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn be32(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, |b| u64::from(u32::from_be_bytes(b)))
 }
 
-fn be64(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn be64(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 

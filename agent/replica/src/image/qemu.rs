@@ -4,7 +4,7 @@
 
 use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::durable::fault;
 use super::nbd::{self, Export, Nbd};
 use super::{Image, ImageFormat, Readable, Run, qcow2};
+use crate::evidence::Evidence;
 
 /// The program that serves an image.
 pub const QEMU_NBD: &str = "qemu-nbd";
@@ -137,10 +138,26 @@ const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
 ) >/dev/null 2>&1 &
 exec "$@""#;
 
+/// How many polls a server gets to end in order: it saves the bitmaps of other programs then.
+const CLOSING_POLLS: u32 = 24_000;
+
 /// An image that is open for writing, under QEMU's exclusive lock.
 pub(crate) struct Writable {
+    path: PathBuf,
+    // Dropped before the server, which ends with this connection.
     disk: Nbd,
-    server: Server,
+    _server: Closing,
+}
+
+struct Closing(Server);
+
+impl Drop for Closing {
+    fn drop(&mut self) {
+        drop(self.0.0.stdin.take());
+        for _ in (0..CLOSING_POLLS).take_while(|_| matches!(self.0.0.try_wait(), Ok(None))) {
+            std::thread::sleep(POLL);
+        }
+    }
 }
 
 impl Writable {
@@ -148,23 +165,24 @@ impl Writable {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());
         command.arg(described(&image.path, image.format, false));
-        Server::serve(command, image, WRITE_DEADLINE).map(|(disk, server)| Self { disk, server })
+        let (disk, server) = Server::serve(command, image, WRITE_DEADLINE)?;
+        Ok(Self { path: image.path.clone(), disk, _server: Closing(server) })
     }
 
     /// Writes `data` at `offset`, or `length` zeroes.
-    pub(crate) fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
+    pub(crate) fn write_at(
+        &self,
+        evidence: &Evidence,
+        offset: u64,
+        length: u64,
+        data: Option<&[u8]>,
+    ) -> Result<(), Refusal> {
+        evidence.require(&self.path)?;
         self.disk.write_at(offset, length, data)
     }
 
     pub(crate) fn flush(&self) -> Result<(), Refusal> {
         self.disk.flush()
-    }
-
-    /// Lets the server end in order, so that it saves the bitmaps of other programs.
-    pub(crate) fn close(self) {
-        let Self { disk, mut server } = self;
-        drop(disk);
-        _ = server.0.wait();
     }
 }
 

@@ -3,6 +3,7 @@
 //! This file starts VMs in boot order and takes a failover back. `moving` has what comes before that if both sites take part.
 
 mod moving;
+pub mod repeating;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -307,8 +308,7 @@ impl Job<'_> {
     }
 
     fn taking_back(&self) -> Vec<Order> {
-        let promotion =
-            |row: &RunVm| self.state.vm(row.vm).promotion.filter(|one| Some(one.id) == row.progress.failover);
+        let promotion = |row: &RunVm| repeating::begun_by(self.state, self.run, row);
         let is_going = |row: &RunVm| {
             let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
             row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
@@ -331,6 +331,11 @@ impl Job<'_> {
                 Some(one) if !one.state.is_over() => {
                     let fault = failure("completed", "its failover is final, so it runs on", see_status(row));
                     advance(row, Progress { fault: Some(fault), ..cancelled }, None)
+                }
+                None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {
+                    let command = repeating::cancel_command(self.state, row.vm);
+                    let note = Some(format!("this run did not fail it over, so it runs on: {command} stops it"));
+                    advance(row, Progress { note, ..cancelled }, None)
                 }
                 _ => advance(row, cancelled, None),
             }

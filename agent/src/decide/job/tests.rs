@@ -119,3 +119,43 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
     run.vms[0].progress = Progress::clone(progress);
     assert_eq!(at(&state, &run, 5), [Order::End]);
 }
+
+#[test]
+fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
+    use super::repeating::{Asked, EXCEPTED, NO_MEMORY, refuse_other};
+
+    let failing = |number, step, code| {
+        let mut row = row(number, 5, step);
+        row.progress.fault = Some(Refusal::new(Class::Refused, code, ""));
+        row
+    };
+    let rows = vec![
+        row(1, 5, RunStep::Booting),
+        failing(2, RunStep::LeftOut, EXCEPTED),
+        failing(3, RunStep::LeftOut, "stays_off"),
+        failing(4, RunStep::Failed, NO_MEMORY),
+    ];
+    let [one, two, three, _] = [0, 1, 2, 3].map(|at| rows[at].vm);
+    let mut run = run(Goal::Failover, rows);
+    (run.options.before, run.options.start_at) = (Some(UnixMillis(5)), Some(UnixMillis(7)));
+    let options = RunOptions { start_at: None, ..run.options };
+    let same = Asked { options, overcommit: false, only: &[], except: &[two] };
+    let answer = |asked: Asked<'_>| refuse_other(&State::default(), (9, &run), &asked, UnixMillis(10));
+
+    assert_eq!(answer(same), Ok(()), "a start that has passed is now");
+    assert_eq!(answer(Asked { except: &[two, three], ..same }), Ok(()), "it takes no part either way");
+    for (asked, says) in [
+        (Asked { except: &[], ..same }, "leaves"),
+        (Asked { except: &[one, two], ..same }, "includes"),
+        (Asked { only: &[one], ..same }, "includes"),
+        (Asked { overcommit: true, ..same }, "has no --overcommit"),
+        (Asked { options: RunOptions { before: None, ..options }, ..same }, "has --before"),
+        (Asked { options: RunOptions { start_at: Some(UnixMillis(20)), ..options }, ..same }, "has no --start"),
+        (Asked { options: RunOptions { force: true, ..options }, ..same }, "has no --force"),
+        (Asked { options: RunOptions { skip_verify: true, ..options }, ..same }, "has no --skip-verify"),
+        (Asked { options: RunOptions { keep: true, ..options }, ..same }, "has no --keep"),
+    ] {
+        let refusal = answer(asked).expect_err("it only watches the other run");
+        assert!(refusal.message.contains(says) && refusal.remedy.unwrap().contains("site cancel 9"), "{says}");
+    }
+}

@@ -90,13 +90,15 @@ impl Replicas {
         let replica = replica.filter(|replica| replica.is_kept_at(node.me));
         let replica = replica.and_then(|replica| self.folder(&replica.storage, vm).ok());
         let path = node.config.vm_service.as_ref().map(|service| service.path.clone());
+        let data_dir = node.config.data_dir.clone();
         let found = blocking(move || {
             let Some(vms) = vms else { return Ok((Vec::new(), Vec::new())) };
             let used: BTreeSet<&Path> =
                 vms.iter().flat_map(|seen| &seen.images).map(|one| one.path.as_path()).collect();
             let images = vms.iter().filter(|seen| seen.vm.id == vm).flat_map(|seen| &seen.images);
             let left = path.map(|path| left_in(&path, vm, disks.as_deref())).unwrap_or_default();
-            let stale = left.into_iter().filter(|image| !used.contains(image.as_path()));
+            let unsent = super::unsent::read(&data_dir, vm);
+            let stale = left.into_iter().filter(|image| !used.contains(image.as_path()) && !unsent.contains(image));
             let stale = stale.map(|image| image.to_string_lossy().into_owned());
             Ok((images.filter_map(local_image).collect(), stale.collect()))
         });

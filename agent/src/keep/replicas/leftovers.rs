@@ -22,6 +22,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
 use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
+use landfall_replica::folder::run::has_failovers;
 use landfall_vm::service::VmRole;
 
 /// The time between sweeps: a fraction of the grace, and long enough to read each replica's manifest.
@@ -69,13 +70,16 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
     }
 }
 
-/// What is there, and whether a branch is among it.
+/// What is there, and whether a branch or a failover's images are among it.
 async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
     let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
-    blocking(move || Ok(manifest_of(&folder, vm).map(|manifest| (manifest, !branches_in(&folder).is_empty()))))
-        .await
-        .ok()
-        .flatten()
+    blocking(move || {
+        Ok(manifest_of(&folder, vm)
+            .map(|manifest| (manifest, has_failovers(&folder) || !branches_in(&folder).is_empty())))
+    })
+    .await
+    .ok()
+    .flatten()
 }
 
 fn files(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> Files {

@@ -17,6 +17,7 @@ mod chosen;
 mod registration;
 mod scrubbing;
 mod staging;
+pub(crate) mod unsent;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -39,7 +39,7 @@ pub(crate) async fn prepare(
     let answers = figures(control, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
-        plan.steps.push("stop the VM, discard what it wrote, and continue replication".to_owned());
+        plan.steps.push("stop the VM, keep what it wrote as a branch for a week, and continue replication".to_owned());
         if !answers {
             let back_or_gone = back_or_gone(&node, vm);
             plan.warnings.push(format!(

@@ -16,7 +16,7 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
     VmService,
 };
-use crate::site::{FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
+use crate::site::{Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 
 /// How long answers from memory may take.
 const LOOK_WAIT: Duration = Duration::from_secs(2);
@@ -214,6 +214,23 @@ impl VmService for Remote {
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let route = vm_route(wire::RESERVATION, vm);
         self.socket.call(Method::PUT, &route, Some(reservation), RUN_WAIT).await.map_err(explained)
+    }
+
+    async fn bars(&self) -> Result<Bars, Refusal> {
+        match self.socket.call(Method::GET, wire::BARS, NOTHING, LOOK_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(Bars::default()),
+            answer => answer,
+        }
+    }
+
+    async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        match self.socket.call(Method::GET, wire::FILE_USES, NOTHING, RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => {
+                let vms = self.list().await?;
+                crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
+            }
+            answer => answer,
+        }
     }
 
     async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {

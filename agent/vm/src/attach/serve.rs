@@ -91,6 +91,8 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
         .route(wire::GUEST, post(guest))
         .route(wire::RESERVATION, put(reserve_images))
+        .route(wire::BARS, get(async |State(service): Service| Answer(service.bars().await)))
+        .route(wire::FILE_USES, get(async |State(service): Service| Answer(service.file_uses().await)))
         .route(wire::FILES, post(files))
         .route(wire::THAW, post(thaw))
         .route(wire::SETTINGS, put(apply_settings))

@@ -6,15 +6,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
+use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{FileUse, User, Uses};
 use landfall_replica::image::durable::remove;
 
 use super::vm_file::{VM_FILE, VmFile};
 use super::{Inner, durable, unreadable};
 use crate::config::letters;
-use crate::service::{Registration, Terms};
-use crate::site::{HALF_WRITTEN, Reservation, real, refuse_used};
+use crate::service::{Registration, Terms, VmRole};
+use crate::site::{Bars, HALF_WRITTEN, Reservation, real, refuse_used};
 use crate::vm_path::owner::PRIVATE;
 
 /// The file that names the retired `vm.toml` of a VM that is failed over to its own folder.
@@ -59,6 +61,41 @@ impl Inner {
         durable::replace(&file, &listed).map_err(failed(&file))
     }
 
+    pub(super) fn bars(&self) -> Bars {
+        let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
+        let reserved = lists.filter_map(|list| list.file_name().to_str()?.parse().ok()).collect();
+        Bars { locked: self.ledger.locked(), reserved }
+    }
+
+    /// The images that each `vm.toml` names now, also one that was set aside. A replica's are no files.
+    pub(super) fn file_uses(&self) -> Uses {
+        let mut uses = Vec::new();
+        for folder in fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?.flatten() {
+            let folder = folder.path();
+            let is_free = !folder.join(VM_FILE).exists();
+            for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                let left_by = name.strip_prefix(VM_FILE).and_then(|rest| rest.strip_prefix('.'));
+                let is_set_aside = is_free && left_by.is_some_and(|id| id.parse::<PromotionId>().is_ok());
+                if name != VM_FILE && !is_set_aside {
+                    continue;
+                }
+                let bytes = match fs::read(entry.path()) {
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                    bytes => bytes.map_err(failed(&entry.path()))?,
+                };
+                let file = VmFile::parse(&folder, &letters::decode(bytes).unwrap_or_default()).0;
+                let id = file.id.unwrap_or(VmId(uuid::Uuid::nil()));
+                let name = file.name.map_or_else(|| folder.display().to_string(), |name| name.to_string());
+                let by = if is_set_aside { User::SetAside(id, name) } else { User::Vm(id, name) };
+                for disk in file.disks.iter().filter(|_| file.role != VmRole::Replica) {
+                    uses.extend(FileUse::of_image(&disk.path, &by)?);
+                }
+            }
+        }
+        Ok(uses)
+    }
+
     /// Refuses to start with an image that is half written.
     pub(super) fn refuse_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
         let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
@@ -67,7 +104,7 @@ impl Inner {
             return Ok(());
         };
         let message = format!("{HALF_WRITTEN}: {}", quoted(&path.to_string_lossy()));
-        Err(Refusal::new(Class::Refused, "image_reserved", message).remedy("`landfall site failback` completes it"))
+        Err(Refusal::new(Class::Refused, "image_reserved", message).remedy("`landfall doctor` shows what to do"))
     }
 
     /// Registers what a failover starts in the VM's own folder.

@@ -168,6 +168,11 @@ impl Ledger {
         self.content.lock().0.locked.contains(&vm)
     }
 
+    /// The VMs that may not be started.
+    pub(super) fn locked(&self) -> Vec<VmId> {
+        self.content.lock().0.locked.iter().copied().collect()
+    }
+
     /// Locks `vm`, so that it cannot be started, or unlocks it.
     pub(super) fn lock(&self, vm: VmId, lock: bool) -> Result<(), Refusal> {
         let (content, _) = &mut *self.content.lock();

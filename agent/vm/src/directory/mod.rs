@@ -62,7 +62,7 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
     VmService, VmState,
 };
-use crate::site::{Reservation, Resources, VmResources};
+use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
 pub use crate::vm_path::service_socket;
@@ -294,6 +294,16 @@ impl VmService for Directory {
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let (inner, reservation) = (self.inner.clone(), reservation.clone());
         blocking(move || inner.reserve_images(vm, &reservation)).await
+    }
+
+    async fn bars(&self) -> Result<Bars, Refusal> {
+        let inner = self.inner.clone();
+        blocking(move || Ok(inner.bars())).await
+    }
+
+    async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        let inner = self.inner.clone();
+        blocking(move || inner.file_uses()).await
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {

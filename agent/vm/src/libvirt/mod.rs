@@ -32,6 +32,7 @@ mod shells;
 mod signs;
 mod stopping;
 mod turns;
+mod uses;
 pub mod virsh;
 
 #[cfg(test)]
@@ -39,5 +40,5 @@ mod tests;
 
 pub use guard::{GuardProgram, guard};
 pub use health::missing;
-pub use retired::retired_images;
+pub use retired::{has_disk, retired_images};
 pub use service::{Libvirt, Options};

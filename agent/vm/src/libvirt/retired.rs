@@ -1,10 +1,13 @@
 //! The descriptions of VMs that were set aside because they run elsewhere, and the disks that these have left behind.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
+use landfall_replica::image::durable::fault;
 
 use super::domain::{Disk, Domain, Source};
 use crate::vm_path::owner::PRIVATE;
@@ -21,6 +24,25 @@ pub(super) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
 /// The definition that `vm` had when the service of `vm_path` set it aside for the promotion `id`. Blocks.
 pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
     fs::read_to_string(file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)).ok()
+}
+
+/// The last definition with which each VM was set aside. Blocks.
+pub(super) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal> {
+    let files = fs::read_dir(replicas.join(RETIRED)).into_iter().flatten().flatten().map(|file| file.path());
+    let mut files: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "xml")).collect();
+    files.sort_by_cached_key(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
+    let vm_of = |file: &Path| file.file_name()?.to_str()?.split('.').next()?.parse::<VmId>().ok();
+    let newest: BTreeMap<VmId, PathBuf> = files.into_iter().filter_map(|file| Some((vm_of(&file)?, file))).collect();
+    newest.values().map(|file| fs::read_to_string(file).map_err(|error| fault("read", file, &error))).collect()
+}
+
+/// Whether a `definition` has the disk `target`, and this host its image as far as that is a file or a device. Blocks.
+pub fn has_disk(definition: &str, target: &str) -> bool {
+    let disks = Domain::parse(definition).map(|domain| domain.disks).unwrap_or_default();
+    disks.into_iter().filter(|disk| disk.target == target).any(|disk| match disk.source {
+        Source::File(path) | Source::Block(path) => path.exists(),
+        Source::Volume { .. } | Source::Elsewhere(_) => true,
+    })
 }
 
 /// The image files that `vm` had for itself when the service of `vm_path` set it aside, by their targets. Blocks.

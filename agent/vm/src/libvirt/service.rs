@@ -22,6 +22,7 @@ use super::instants::Instants;
 use super::replicas::Replicas;
 use super::scratch::Scratch;
 use super::stopping::Obstacles;
+use super::uses::LastUses;
 use super::virsh::{Failure, Virsh};
 use super::{guest, health, notes, retired, signs, stopping};
 use crate::aside::{aside, blocking};
@@ -31,7 +32,7 @@ use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
     FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
-use crate::site::{Guest, GuestQuestion, Reservation, Resources};
+use crate::site::{Bars, FileUse, Guest, GuestQuestion, Reservation, Resources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
@@ -93,6 +94,7 @@ struct Inner {
     instants: Arc<Instants>,
     replicas: Replicas,
     obstacles: Obstacles,
+    uses: LastUses,
     /// Why this host cannot do what is needed.
     fault: Mutex<Option<Refusal>>,
     /// Why VMs cannot be locked here, which a planned failover needs.
@@ -168,6 +170,7 @@ impl Inner {
             instants,
             replicas,
             obstacles: Obstacles::default(),
+            uses: LastUses::default(),
             fault: Mutex::default(),
             unlocked: Mutex::default(),
             home,
@@ -366,6 +369,14 @@ impl VmService for Libvirt {
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         self.inner.home.check()?;
         self.inner.replicas.reserve_images(vm, reservation.clone(), self.list().await?).await
+    }
+
+    async fn bars(&self) -> Result<Bars, Refusal> {
+        self.inner.replicas.bars().await
+    }
+
+    async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        self.inner.uses.fresh(&self.inner.host.virsh, &self.inner.host.private.join(retired::REPLICAS)).await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

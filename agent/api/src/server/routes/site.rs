@@ -3,11 +3,13 @@
 use axum::Router;
 use axum::extract::{Extension, State};
 use axum::routing::{get, patch, post, put};
+use landfall_proto::Refusal;
+use serde_json::{Map, Value};
 
 use super::{Answer, Api};
-use crate::server::ask::{Ask, Named};
+use crate::server::ask::{Ask, Named, parse};
 use crate::shapes::Caller;
-use crate::shapes::run::{RunCancel, RunRequest};
+use crate::shapes::run::{RunCancel, RunStart};
 use crate::shapes::site::{BootSet, PointFiles, SiteProtect};
 
 pub(super) fn router() -> Router<Api> {
@@ -56,7 +58,12 @@ operations! {
 async fn run_begin(
     State(api): State<Api>,
     Extension(caller): Extension<Caller>,
-    Ask(request): Ask<RunRequest>,
+    Ask(mut fields): Ask<Map<String, Value>>,
 ) -> Answer {
-    api.run(|operations| async move { operations.site()?.run_begin(request, caller).await }).await
+    // Apart, because serde's `flatten` would let unknown fields pass.
+    let overcommit = fields.remove("overcommit").unwrap_or(Value::Bool(false));
+    let wrong = || Refusal::invalid("overcommit", &overcommit.to_string(), "give true or false");
+    let overcommit = overcommit.as_bool().ok_or_else(wrong)?;
+    let start = RunStart { request: parse(Value::Object(fields).to_string().as_bytes())?, overcommit };
+    api.run(|operations| async move { operations.site()?.run_start(start, caller).await }).await
 }

@@ -70,7 +70,7 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
             let message = "the other cluster has already taken the right to run it";
             return Err(Refusal::new(Class::Refused, "departed", message)
                 .field("vm")
-                .remedy("run `landfall failover cancel VM` there; it discards what the VM wrote there since"));
+                .remedy("run `landfall failover cancel VM` there; what the VM wrote there stays for a week"));
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // A node that does not answer may be back soon; one that refuses to start the VM needs a person.

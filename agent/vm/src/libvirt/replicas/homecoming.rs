@@ -11,9 +11,15 @@ use crate::aside::blocking;
 use crate::libvirt::edits::escaped;
 use crate::libvirt::layers;
 use crate::service::{Image, ImageFormat, VmReport};
-use crate::site::{Reservation, refuse_used};
+use crate::site::{Bars, Reservation, refuse_used};
 
 impl Replicas {
+    /// As [`VmService::bars`](crate::VmService::bars).
+    pub async fn bars(&self) -> Result<Bars, Refusal> {
+        let hook = self.hook.clone();
+        blocking(move || Ok(hook.bars())).await
+    }
+
     /// As [`VmService::reserve_images`](crate::VmService::reserve_images). `all` are the VMs of this host.
     pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, all: Vec<VmReport>) -> Result<(), Refusal> {
         let (Reservation { images, terms }, hook) = (reservation, self.hook.clone());

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::host::Host;
 use crate::aside::blocking;
 use crate::libvirt::virsh::{CHANGE, Virsh};
-use crate::site::HALF_WRITTEN;
+use crate::site::{Bars, HALF_WRITTEN};
 
 /// Where libvirt looks for hooks, from its daemon's root.
 const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
@@ -78,6 +78,17 @@ impl Hook {
         match sources.is_empty() {
             true => remove(&file).and_then(|()| sync_folder(&self.locks)),
             false => write(&file, &(sources.join("\n") + "\n"), 0o644),
+        }
+    }
+
+    /// The marks that the hook heeds. Blocks.
+    pub(super) fn bars(&self) -> Bars {
+        let names = || {
+            fs::read_dir(&self.locks).into_iter().flatten().filter_map(|file| file.ok()?.file_name().into_string().ok())
+        };
+        Bars {
+            locked: names().filter_map(|name| name.parse().ok()).filter(|vm| *vm != PROOF).collect(),
+            reserved: names().filter_map(|name| name.strip_suffix(".reserved")?.parse().ok()).collect(),
         }
     }
 
@@ -161,7 +172,7 @@ while IFS= read -r line; do
       [ -e "$list" ] || continue
       while IFS= read -r source; do
         case $line in *"$source"*)
-          echo "{HALF_WRITTEN}: \`landfall site failback\` completes it" >&2
+          echo "{HALF_WRITTEN}: \`landfall doctor\` shows what to do" >&2
           exit 1
           ;;
         esac

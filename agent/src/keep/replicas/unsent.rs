@@ -1,0 +1,29 @@
+//! The images that a VM has left on this node and that no point has, such as excluded disks. None of them is outdated.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::image::durable::{self, fault};
+
+fn file(data_dir: &Path, vm: VmId) -> PathBuf {
+    data_dir.join("unsent").join(vm.to_string())
+}
+
+/// Their paths. Blocks.
+pub fn read(data_dir: &Path, vm: VmId) -> BTreeSet<PathBuf> {
+    serde_json::from_slice(&fs::read(file(data_dir, vm)).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Replaces them. Blocks.
+pub fn write(data_dir: &Path, vm: VmId, paths: &BTreeSet<PathBuf>) -> Result<(), Refusal> {
+    let file = file(data_dir, vm);
+    if paths.is_empty() {
+        return durable::remove(&file);
+    }
+    let failed = |error| fault("write", &file, &error);
+    fs::create_dir_all(durable::folder_of(&file)).map_err(failed)?;
+    durable::replace(&file, &serde_json::to_vec(paths).map_err(|error| failed(error.into()))?)
+}
