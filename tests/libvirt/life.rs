@@ -7,7 +7,7 @@ use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, clusters, reading, replicated, shows};
+use crate::stage::{LONG, MAIL, clusters, goes_on, reading, replicated, shows};
 use crate::trap::Trap;
 
 /// A running VM with one disk of 8 MiB, which only the oracle writes.
@@ -45,6 +45,14 @@ fn disks_come_grow_and_go_and_one_that_is_left_out_is_reported() {
     oracle.resize("vda", 12 * MIB);
     oracle.write(&machine, "vda");
     oracle.arrives(&r, "a larger disk");
+
+    // No bitmap tells of it, and no write follows that would make the next cycle read the disk.
+    goes_on(r.first());
+    let asking = Trap::set(host, "checkpoint-dumpxml").sprung();
+    ["1M", "12M"].into_iter().for_each(|size| _ = host.virsh(&["blockresize", MAIL, "vda", size]));
+    drop(asking);
+    oracle.cut("vda", MIB);
+    oracle.arrives(&r, "a shrink that was taken back");
 
     host.virsh(&["destroy", MAIL]);
     host.virsh(&["detach-disk", MAIL, "vdb", "--config"]);

@@ -27,6 +27,12 @@ impl Oracle {
         self.record();
     }
 
+    /// A disk was shrunk to `bytes` and enlarged again.
+    pub fn cut(&mut self, disk: &str, bytes: usize) {
+        self.disks.get_mut(disk).expect("a disk")[bytes..].fill(0);
+        self.record();
+    }
+
     /// Writes a block of `disk` durably, each time another one, from the end.
     pub fn write(&mut self, machine: &Machine<'_>, disk: &str) {
         self.writes = self.writes % 255 + 1;

@@ -21,7 +21,8 @@ use crate::send::slices::open_at;
 use crate::send::written::{Written, without};
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
-    Baseline, ChangeSetWriter, FileStamp, HashIndex, IndexFolder, LastScan, Source, may_skip, scan, scan_ranges,
+    Baseline, ChangeSetWriter, FileStamp, HashIndex, IndexFolder, LastScan, Source, cut_end, may_skip, scan,
+    scan_ranges,
 };
 use landfall_vm::instant::{Instant, Mark, View};
 use landfall_vm::service::{FreezeMethod, Frozen, Image};
@@ -280,7 +281,7 @@ impl Job {
         Ok((found, spec.bytes, 0))
     }
 
-    /// As [`Job::scan_disk`], but reads only `ranges`: nothing else of the disk can have changed.
+    /// As [`Job::scan_disk`], but reads only what was `reported`, and what a shrink has cleared.
     fn follow(
         &self,
         indexes: &IndexFolder,
@@ -290,7 +291,11 @@ impl Job {
         baseline: &HashIndex,
         reported: &[Range<u64>],
     ) -> Result<(Root, u64, u64), Refusal> {
-        let ranges = &self.written.of(spec, reported.to_vec());
+        let mut ranges = self.written.of(spec, reported.to_vec());
+        if let Some(end) = cut_end(source, baseline, &ranges)? {
+            tracing::info!(disk = %spec.target, from = end.start, "the end of a disk is compared, as after a shrink");
+            ranges = self.written.of(spec, [ranges, vec![end]].concat());
+        }
         let length = ranges.iter().map(|range| range.end - range.start).sum();
         check_index(&self.sender_folder.folder, &spec.target, length)?;
         let mut update = indexes.begin_update(&spec.target, baseline)?;
@@ -301,7 +306,7 @@ impl Job {
             differing.extend((!range.is_empty()).then_some(range));
             writer.append(&extent)
         };
-        let delta = scan_ranges(source, number, ranges, &mut update, &mut spool)?;
+        let delta = scan_ranges(source, number, &ranges, &mut update, &mut spool)?;
         tracing::debug!(disk = %spec.target, length, ?delta, "read what was written");
         let missed = without(&differing, reported).iter().map(|range| range.end - range.start).sum();
         Ok((indexes.keep_update(&spec.target, update)?, length, missed))

@@ -14,6 +14,7 @@
 pub mod change_set;
 pub(crate) mod clusters;
 pub mod compare;
+mod cut;
 pub(crate) mod digest;
 pub mod durable;
 pub mod extent;
@@ -61,6 +62,7 @@ mod tests;
 
 pub use change_set::{ChangeSetReader, ChangeSetWriter, Inspection, inspect};
 pub use compare::{Comparison, Question, Ranges};
+pub use cut::cut_end;
 pub use file::{Image, ImageFormat};
 pub use index::{HashIndex, IndexWriter};
 pub use index_folder::IndexFolder;

@@ -24,6 +24,9 @@ impl Idle {
     /// The instant of the VM that was `seen`, if QEMU has recorded no write to `disks`. libvirt must know the checkpoint
     /// of `since`. Any doubt is left to a job.
     pub(super) async fn ask(host: &Host, seen: &DomainState, since: &Recorded, disks: &[&DiskImage]) -> Option<Self> {
+        if since.stamp.is_none() || since.stamp != stamp(disks.iter().copied()) {
+            return None;
+        }
         let vm = seen.domain.id;
         let question = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
         let sizes = host.virsh.run(CHANGE, &question).await.ok()?;
@@ -51,6 +54,13 @@ impl Idle {
             tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
         }
     }
+}
+
+/// When the images of `disks` were last written, if each tells that. A disk that is shrunk and enlarged again has lost
+/// data without a bit in its bitmap, but not without a write to its image.
+pub(super) fn stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
+    let times: Option<Vec<String>> = disks.map(|disk| Some(disk.modified?.to_string())).collect();
+    Some(times?.join(" "))
 }
 
 /// Whether the XML of a checkpoint says that nothing was written to `disk`. A broken bitmap has no size.

@@ -1,9 +1,10 @@
 //! What the image of a disk is: how large the disk is, whether QEMU can record in it what is written, and what keeps it
 //! from being replicated. Nothing but headers is read.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
@@ -35,6 +36,8 @@ pub(super) struct DiskImage {
     pub snapshots: u64,
     /// The image and its backing files.
     pub layers: Vec<Layer>,
+    /// When it was last written, in nanoseconds since 1970; `None` for a device, which does not tell.
+    pub modified: Option<u128>,
 }
 
 impl DiskImage {
@@ -97,12 +100,14 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
             .remedy(format!("encrypt it within the guest instead, or {}", exclude(disk))));
     }
     let image = Image { target, path: path.to_owned(), format, bytes };
+    let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());
     Ok(DiskImage {
         image,
         read_only: disk.read_only,
         tracked: format == ImageFormat::Qcow2 && !disk.read_only,
         snapshots,
         layers: layers::chain(path, format == ImageFormat::Qcow2),
+        modified: modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_nanos()),
     })
 }
 

@@ -17,7 +17,7 @@ use super::covered;
 use super::edits::escaped;
 use super::guard::{Armed, SOCKET, end_job, job_socket};
 use super::host::{DomainState, Host, XmlFile};
-use super::idle::Idle;
+use super::idle::{self, Idle};
 use super::image::DiskImage;
 use super::marks::{OURS, Recorded};
 use super::virsh::{CHANGE, Trouble};
@@ -204,8 +204,8 @@ impl Job {
         let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
         let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
         let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
-        let kept: Vec<Recorded> =
-            [Recorded { mark, checkpoint, disks, shared: false }].into_iter().chain(before).collect();
+        let own = Recorded { mark, checkpoint, disks, shared: false, stamp: idle::stamp(read(&self.found)) };
+        let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
         if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
             tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
             return None;

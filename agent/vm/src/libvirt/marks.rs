@@ -29,6 +29,8 @@ pub(super) struct Recorded {
     pub disks: BTreeMap<String, Vec<String>>,
     /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
     pub shared: bool,
+    /// When the images were last written before the mark: see [`super::idle::stamp`].
+    pub stamp: Option<String>,
 }
 
 impl Recorded {
@@ -67,7 +69,8 @@ fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
     };
     let (disks, shared) =
         (node.attribute("disks")?.split_whitespace().map(disk).collect(), node.has_attribute("shared"));
-    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, shared })
+    let stamp = node.attribute("stamp").map(str::to_owned);
+    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, shared, stamp })
 }
 
 fn mark(hex: &str) -> Option<Mark> {
@@ -83,13 +86,17 @@ fn mark(hex: &str) -> Option<Mark> {
 
 /// The marks as `virsh metadata --set` takes them.
 pub(super) fn written(marks: &[Recorded]) -> String {
-    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, shared }| {
+    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, shared, stamp }| {
         let (targets, layers): (Vec<&str>, Vec<String>) =
             disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
         let [checkpoint, targets, layers] =
             [checkpoint, &targets.join(" "), &layers.join(" ")].map(|text| escaped(text));
         let shared = if *shared { " shared='yes'" } else { "" };
-        format!("<mark content='{}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'{shared}/>", mark.0)
+        let stamp = stamp.as_ref().map(|stamp| format!(" stamp='{}'", escaped(stamp))).unwrap_or_default();
+        let content = mark.0;
+        format!(
+            "<mark content='{content}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'{shared}{stamp}/>"
+        )
     });
     format!("<marks>{}</marks>", each.collect::<String>())
 }
@@ -108,9 +115,13 @@ mod tests {
             checkpoint: "landfall-r1-7".to_owned(),
             disks: disks.map(|(target, layers)| (target.to_owned(), layers)).into(),
             shared: true,
+            stamp: Some("17 4".to_owned()),
         };
         let checkpoint = "landfall-r2-9".to_owned();
-        let marks = [first, Recorded { mark: Mark(Root([1; 32])), checkpoint, disks: BTreeMap::new(), shared: false }];
+        let marks = [
+            first,
+            Recorded { mark: Mark(Root([1; 32])), checkpoint, disks: BTreeMap::new(), shared: false, stamp: None },
+        ];
         // The prefix is libvirt's: it puts the key in front of what it was given.
         let inner = written(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
         let inner = inner.replace("</marks>", "</l:marks>").replace("<mark ", "<l:mark ");
