@@ -88,14 +88,20 @@ fn the_files_below_a_vms_disk_are_left_alone_where_its_definition_says_so() {
     let Some(site) = site_with(test, &["h1"], Users::Nobody) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::at(&site, host, "run");
-    let point = machine.image("point", "64M");
-    let above = machine.folder.join("above.qcow2");
-    image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(&point), path(&above)]);
-    fs::set_permissions(&point, Permissions::from_mode(0o444)).unwrap();
-    let state = || fs::metadata(&point).map(|found| (found.uid(), found.ctime(), found.ctime_nsec())).unwrap();
+    let base = machine.image("base", "64M");
+    let [point, above] = ["point.qcow2", "above.qcow2"].map(|name| machine.folder.join(name));
+    for (below, file) in [(&base, &point), (&point, &above)] {
+        image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(below), path(file)]);
+        fs::set_permissions(below, Permissions::from_mode(0o444)).unwrap();
+    }
+    // The definition does not name the base, which takes the label of the file above it.
+    let state = || {
+        [&base, &point]
+            .map(|file| fs::metadata(file).map(|found| (found.uid(), found.ctime(), found.ctime_nsec())).unwrap())
+    };
     let run = |label: &str| {
         let below = format!(
-            "<backingStore type='file'><format type='qcow2'/><source file='{}'>{label}</source><backingStore/></backingStore>",
+            "<backingStore type='file'><format type='qcow2'/><source file='{}'>{label}</source></backingStore>",
             point.display()
         );
         machine.define(&[Disk { further: &below, ..Disk::of("vda", &above) }], "");

@@ -158,16 +158,18 @@ fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
 
 /// The files of a disk. Those below the first belong to the replica: without the label libvirt would give them to its own
 /// user for good, and the replica would find them changed.
+///
+/// The files below the point's own are merged and renamed while the domain exists. So libvirt reads their names from the
+/// images at each start, and gives them the same label.
 fn source(layers: &[Layer]) -> [Element; 2] {
     let file = |layer: &Layer| Element::new("source").with("file", &layer.path.to_string_lossy());
     let label = Element::new("seclabel").with("model", "dac").with("relabel", "no");
-    let below = layers[1..].iter().rev().fold(Element::new("backingStore"), |below, layer| {
-        Element::new("backingStore")
-            .with("type", "file")
-            .with_child(Element::new("format").with("type", layer.format.word()))
-            .with_child(file(layer).with_child(label.clone()))
-            .with_child(below)
-    });
+    let mut below = Element::new("backingStore");
+    if let Some(point) = layers.get(1) {
+        let format = Element::new("format").with("type", point.format.word());
+        below = below.with("type", "file").with_child(format).with_child(file(point).with_child(label));
+        below.children.extend((layers.len() == 2).then(|| Element::new("backingStore")));
+    }
     [file(&layers[0]), below]
 }
 
