@@ -4,7 +4,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, goes_on, partners, quick, replicate};
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
@@ -19,7 +19,7 @@ fn runs(node: &Node) {
 
 #[test]
 fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
-    let programs = released("paired clusters of different versions");
+    let programs = partners("paired clusters of different versions");
     let pairs = programs.iter().flat_map(|old| [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())]);
     for (p_program, r_program) in pairs {
         println!("from {} to {}", p_program.display(), r_program.display());
@@ -40,7 +40,7 @@ fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
 
 #[test]
 fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
-    let Some(old) = released("a frequency of seconds").pop() else { return };
+    let Some(old) = before_level_4("a frequency of seconds") else { return };
     let r = one(&old, "Cluster-R", "r.example.test", "r1");
     let p = one(Path::new(NEW), "Cluster-P", "p.example.test", "p1");
     replicate(&p, &r);
@@ -62,7 +62,7 @@ fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
 
 #[test]
 fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
-    released("nodes that are too old").iter().for_each(|old| too_old(old));
+    partners("nodes that are too old").iter().for_each(|old| too_old(old));
 }
 
 fn too_old(old: &Path) {
@@ -101,7 +101,7 @@ fn change_back(node: &Node) {
 
 #[test]
 fn an_outside_address_reaches_a_peer_once_that_is_upgraded() {
-    let Some(old) = released("an outside address").pop() else { return };
+    let Some(old) = before_level_4("an outside address") else { return };
     let r = one(Path::new(NEW), "Cluster-R", "r.example.test", "r1");
     let p = one(&old, "Cluster-P", "p.example.test", "p1");
     replicate(&p, &r);

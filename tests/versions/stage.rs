@@ -1,10 +1,11 @@
 //! Clusters whose nodes run one program or the other.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually};
-use landfall_kit::say_skipped;
+use landfall_kit::{rounds, say_skipped};
 use serde_json::Value;
 
 /// For what includes an election or a first copy on a machine with other work.
@@ -14,14 +15,41 @@ pub const NEW: &str = env!("CARGO_BIN_EXE_landfall");
 /// The VM that is replicated all the while.
 pub const WORK: &str = "Workload";
 
-/// The older programs, separated as in `PATH`; none, and a word of it, where there are none.
+/// The older programs, the newest last; none, and a word of it, where there are none.
 pub fn released(test: &str) -> Vec<PathBuf> {
     let named = std::env::var_os("LANDFALL_RELEASED").unwrap_or_default();
-    let programs: Vec<PathBuf> = std::env::split_paths(&named).filter(|path| !path.as_os_str().is_empty()).collect();
+    let mut programs: Vec<PathBuf> =
+        std::env::split_paths(&named).filter(|path| !path.as_os_str().is_empty()).collect();
     if programs.is_empty() {
         say_skipped(test, "LANDFALL_RELEASED names no older program");
     }
+    programs.sort_by_cached_key(|program| version(program));
     programs
+}
+
+/// The older programs that mixed clusters run: each in the long form, else only the newest.
+pub fn partners(test: &str) -> Vec<PathBuf> {
+    let mut programs = released(test);
+    if rounds(0, 1) == 0 {
+        programs.drain(..programs.len().saturating_sub(1));
+    }
+    programs
+}
+
+/// The version that a program prints.
+fn version(program: &Path) -> Vec<u32> {
+    let printed = Command::new(program).arg("--version").output().unwrap().stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    printed.split_whitespace().nth(1).expect(&printed).split('.').map(|part| part.parse().expect(&printed)).collect()
+}
+
+/// The newest older program that has no level 4, which came with 0.2.0.
+pub fn before_level_4(test: &str) -> Option<PathBuf> {
+    let found = released(test).into_iter().rfind(|program| version(program) < vec![0, 2]);
+    if found.is_none() {
+        say_skipped(test, "LANDFALL_RELEASED names no program before 0.2.0");
+    }
+    found
 }
 
 /// A node whose change sets are due at once, and whose points stay a second apart.

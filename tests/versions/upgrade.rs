@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, NodeSpec, eventually};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 use landfall_kit::rounds;
 use serde_json::Value;
 
-use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, quick, released, replicate};
+use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, partners, quick, replicate};
 
 const NODES: [&str; 4] = ["r1", "r2", "r3", "rw"];
+const TRUST: [&str; 4] = ["authorization", "add", "p.example.test", "--trusted"];
 
 /// Every order of the nodes.
 fn orders(nodes: &[&'static str]) -> Vec<Vec<&'static str>> {
@@ -25,15 +26,11 @@ fn orders(nodes: &[&'static str]) -> Vec<Vec<&'static str>> {
 
 #[test]
 fn a_cluster_is_upgraded_in_any_order_while_its_replica_goes_on() {
-    let programs = released("upgrades in any order");
-    // The founder owns the CAP at first: upgraded first, and last. The programs take turns with these.
+    let programs = partners("upgrades in any order");
+    // The founder owns the CAP at first: upgraded first, and last.
     let short = [vec!["r1", "rw", "r3", "r2"], vec!["r3", "r2", "rw", "r1"]];
-    if rounds(0, 1) == 0 {
-        let turns = short.iter().cycle().zip(programs.iter().cycle()).take(programs.len().max(short.len()));
-        turns.for_each(|(order, old)| upgraded(old, order));
-    } else {
-        programs.iter().for_each(|old| orders(&NODES).iter().for_each(|order| upgraded(old, order)));
-    }
+    let orders = if rounds(0, 1) == 0 { short.to_vec() } else { orders(&NODES) };
+    programs.iter().for_each(|old| orders.iter().for_each(|order| upgraded(old, order)));
 }
 
 fn upgraded(old: &Path, order: &[&str]) {
@@ -54,15 +51,8 @@ fn upgraded(old: &Path, order: &[&str]) {
         goes_on(r.first());
         at_level(r.node(node), level);
     }
-    let trust = ["authorization", "add", "p.example.test", "--trusted"];
-    eventually(LONG, "trust to be refused with the node to upgrade", || {
-        let refused = r.node(before[0]).try_cli(trust).unwrap_err();
-        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
-        if refused.message.starts_with(&format!("{last} still runs")) { Ok(()) } else { Err(refused.message) }
-    });
-    for limit in [["--quota", "1G"], ["--networks", "br0"]] {
-        let refused = r.node(before[0]).try_cli(trust[..3].iter().chain(&limit).copied()).unwrap_err();
-        assert!(refused.code == "older_version" && refused.message.starts_with(last), "{refused}");
+    if level < 4 {
+        refuses_level_4(r.node(before[0]), last);
     }
     moves(&r);
     // Until the level is raised each node may go back.
@@ -80,13 +70,26 @@ fn upgraded(old: &Path, order: &[&str]) {
         if all { Ok(()) } else { Err(status.to_string()) }
     });
     assert!(back.cli(["authorization", "list"])[0]["trusted"].is_null(), "what was stored before is not trusted");
-    assert_eq!(back.cli(trust)["trusted"], true);
+    assert_eq!(back.cli(TRUST)["trusted"], true);
     // The primary's cluster still runs the older program.
     goes_on(r.first());
     moves(&r);
     change(p.first(), NEW);
     at_level(p.first(), LEVEL);
     goes_on(r.first());
+}
+
+/// What came with level 4 is refused at `node`, and the refusal names the node `last` that is behind.
+fn refuses_level_4(node: &Node, last: &str) {
+    eventually(LONG, "trust to be refused with the node to upgrade", || {
+        let refused = node.try_cli(TRUST).unwrap_err();
+        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
+        if refused.message.starts_with(&format!("{last} still runs")) { Ok(()) } else { Err(refused.message) }
+    });
+    for limit in [["--quota", "1G"], ["--networks", "br0"]] {
+        let refused = node.try_cli(TRUST[..3].iter().chain(&limit).copied()).unwrap_err();
+        assert!(refused.code == "older_version" && refused.message.starts_with(last), "{refused}");
+    }
 }
 
 /// Moves the replica to another node.
