@@ -91,6 +91,7 @@ impl Note {
             "definition_differs",
             "image_half_written",
             "vm_still_locked",
+            "snapshots_left_behind",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

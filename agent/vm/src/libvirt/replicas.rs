@@ -26,6 +26,7 @@ mod replica_xml;
 pub mod role;
 mod run;
 mod run_files;
+mod snapshots;
 #[cfg(test)]
 mod test_node;
 
@@ -218,13 +219,16 @@ impl Replicas {
 
     /// Makes a failed-over VM one of this node's own, whether it runs or not.
     pub async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        let Some(role) = self.domains.found(vm).await?.role else { return Ok(()) };
+        let found = self.domains.found(vm).await?;
+        let Some(role) = &found.role else { return Ok(()) };
         if role.part != VmRole::FailedOver {
             let message = format!("VM {vm} has no failover on this node");
             return Err(Refusal::new(Class::Refused, "not_failed_over", message)
                 .field("vm")
                 .remedy("`landfall failover status` shows where it is failed over"));
         }
+        // Before the role goes, after which this is not done again.
+        self.restore_snapshots(&found).await?;
         let id = vm.to_string();
         if role.autostart {
             self.domains.virsh.run(CHANGE, &["autostart", &id]).await?;
@@ -239,7 +243,7 @@ impl Replicas {
 
     /// Forgets a VM of this node that is off, because it runs elsewhere since the promotion `id`. Its images, UEFI
     /// variables and TPM state stay; its description is then `retired/VM.PROMOTION.xml` in the service's folder, for
-    /// `virsh define`.
+    /// `virsh define`. Its snapshots wait for its return.
     pub async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let found = self.domains.find(vm).await?.filter(|found| found.role.is_none());
         let Some(found) = found else { return Ok(()) };
@@ -252,6 +256,7 @@ impl Replicas {
             hook::write(&file, &xml, 0o600)
         })
         .await?;
+        self.save_snapshots(vm, id).await?;
         self.domains.undefine_keeping_tpm(&found, &self.root).await?;
         self.forget_origin(vm).await
     }
@@ -296,11 +301,12 @@ impl Replicas {
 
     /// What a failover has changed in the VMs that it runs here, and would change in the replicas.
     pub async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        let folder = self.folder.join("notes");
+        let folder = self.folder.clone();
         blocking(move || {
-            let files = fs::read_dir(folder).into_iter().flatten().flatten();
+            let files = fs::read_dir(folder.join("notes")).into_iter().flatten().flatten();
             let texts = files.filter_map(|file| fs::read(file.path()).ok());
-            Ok(texts.filter_map(|text| serde_json::from_slice::<Vec<Note>>(&text).ok()).flatten().collect())
+            let kept = texts.filter_map(|text| serde_json::from_slice::<Vec<Note>>(&text).ok()).flatten();
+            Ok(kept.chain(snapshots::notes(&folder)).collect())
         })
         .await
     }

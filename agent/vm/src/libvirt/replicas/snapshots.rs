@@ -1,0 +1,193 @@
+//! The snapshots of a VM that is set aside, and the checkpoints of other programs. libvirt forgets them with the domain,
+//! while their data stays in the VM's images. So their descriptions are kept until the VM runs from those images again.
+//!
+//! ```text
+//!   snapshots/VM.PROMOTION/saved             what was saved; it goes when the VM is this node's own again
+//!   snapshots/VM.PROMOTION/0001-snapshot.xml parents first; each goes when libvirt has it again
+//! ```
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::PromotionId;
+use landfall_proto::refusal::quoted;
+use landfall_replica::image::durable::remove;
+use serde::{Deserialize, Serialize};
+
+use super::domains::Domain;
+use super::{Replicas, hook};
+use crate::aside::blocking;
+use crate::instant::Note;
+use crate::libvirt::marks::OURS;
+use crate::libvirt::virsh::{ASK, CHANGE, Failure, Trouble};
+use crate::libvirt::{domain, retired};
+
+const SNAPSHOTS: &str = "snapshots";
+const SAVED: &str = "saved";
+/// The most names in a note.
+const NAMED_MAX: usize = 5;
+
+/// A snapshot or a checkpoint whose description is in a file.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    /// `snapshot` or `checkpoint`, as the commands of `virsh` begin.
+    kind: String,
+    name: String,
+    is_current: bool,
+    file: String,
+}
+
+/// A folder of descriptions.
+struct Aside {
+    vm: VmId,
+    promotion: PromotionId,
+    folder: PathBuf,
+    /// `None` once the VM has come back without them.
+    saved: Option<Vec<Saved>>,
+}
+
+/// All such folders in that of the service. Blocks.
+fn asides(replicas: &Path) -> Vec<Aside> {
+    let aside = |folder: PathBuf| {
+        let (vm, promotion) = folder.file_name()?.to_str()?.split_once('.')?;
+        let (vm, promotion) = (vm.parse().ok()?, PromotionId(u128::from_str_radix(promotion, 16).ok()?));
+        let saved = fs::read(folder.join(SAVED)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Some(Aside { vm, promotion, folder, saved })
+    };
+    fs::read_dir(replicas.join(SNAPSHOTS))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| aside(entry.path()))
+        .collect()
+}
+
+/// Whether each disk that a VM still has of its `retired` definition lies where it did.
+fn has_same_images(retired: &str, now: &str) -> bool {
+    let (Ok(retired), Ok(now)) = (domain::Domain::parse(retired), domain::Domain::parse(now)) else { return false };
+    let present = |old: &domain::Disk| now.disks.iter().find(|disk| disk.target == old.target);
+    let same: Vec<bool> = retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
+    !same.is_empty() && !same.contains(&false)
+}
+
+/// What people should know of the descriptions in the service's folder `replicas`. Blocks.
+pub(super) fn notes(replicas: &Path) -> Vec<Note> {
+    let note = |Aside { vm, folder, saved, .. }| {
+        let folder = quoted(&folder.to_string_lossy());
+        let (code, message, remedy) = match saved {
+            Some(saved) => {
+                let named = saved.iter().take(NAMED_MAX).map(|one| format!("{} {}", one.kind, quoted(&one.name)));
+                let more = (saved.len() > NAMED_MAX).then(|| format!("{} more", saved.len() - NAMED_MAX));
+                let named = named.chain(more).collect::<Vec<_>>().join(", ");
+                let message = format!("its {named} can return only together with the images that it had here");
+                (
+                    "snapshots_set_aside",
+                    message,
+                    "`landfall site failback` brings a VM home to its own images".to_owned(),
+                )
+            }
+            None => (
+                "snapshots_left_behind",
+                format!(
+                    "snapshots or checkpoints of its old images have not returned; their descriptions are in {folder}"
+                ),
+                "with those images, `virsh snapshot-create --redefine` and `virsh checkpoint-create --redefine` take \
+                 them. Remove the folder if you do not need them"
+                    .to_owned(),
+            ),
+        };
+        Note { vm, code: code.to_owned(), message, remedy }
+    };
+    asides(replicas).into_iter().map(note).collect()
+}
+
+impl Replicas {
+    /// Saves what libvirt is about to forget of `vm`, which gives way to the promotion `id`.
+    pub(super) async fn save_snapshots(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+        let (virsh, uuid) = (&self.domains.virsh, vm.to_string());
+        let current = match virsh.run(ASK, &["snapshot-current", &uuid, "--name"]).await {
+            Err(failure) if is_unanswered(&failure) => return Err(failure.into()),
+            current => current.unwrap_or_default(),
+        };
+        let (mut saved, mut descriptions) = (Vec::new(), Vec::new());
+        for kind in ["snapshot", "checkpoint"] {
+            let listed = virsh.run(ASK, &[&format!("{kind}-list"), &uuid, "--name", "--topological"]).await?;
+            for name in
+                listed.lines().filter(|name| !name.is_empty() && (kind == "snapshot" || !name.starts_with(OURS)))
+            {
+                let (verb, option) = (format!("{kind}-dumpxml"), format!("--{kind}name={name}"));
+                descriptions.push(virsh.run(ASK, &[&verb, &uuid, &option, "--security-info"]).await?);
+                let is_current = kind == "snapshot" && current.lines().next() == Some(name);
+                let file = format!("{:04}-{kind}.xml", descriptions.len());
+                saved.push(Saved { kind: kind.to_owned(), name: name.to_owned(), is_current, file });
+            }
+        }
+        let folder = self.folder.join(SNAPSHOTS).join(format!("{vm}.{id}"));
+        blocking(move || {
+            // An `undefine` that failed halfway has taken some of them already.
+            if saved.is_empty() || folder.join(SAVED).exists() {
+                return Ok(());
+            }
+            hook::create_folder(&folder)?;
+            for (one, xml) in saved.iter().zip(&descriptions) {
+                hook::write(&folder.join(&one.file), xml, 0o600)?;
+            }
+            hook::write(&folder.join(SAVED), &serde_json::to_string(&saved).unwrap_or_default(), 0o600)
+        })
+        .await
+    }
+
+    /// Gives libvirt back what was saved of a VM that becomes this node's own, if it has its images of that time.
+    pub(super) async fn restore_snapshots(&self, found: &Domain) -> Result<(), Refusal> {
+        let (replicas, vm) = (self.folder.clone(), found.id);
+        let waiting = blocking(move || {
+            let own = asides(&replicas).into_iter().filter(|aside| aside.vm == vm);
+            let retired = |aside: &Aside| fs::read_to_string(retired::file(&replicas, vm, aside.promotion));
+            Ok(own.map(|aside| (retired(&aside).unwrap_or_default(), aside)).collect::<Vec<_>>())
+        });
+        for (retired, Aside { folder, saved, .. }) in waiting.await? {
+            let Some(saved) = saved else { continue };
+            let mut done = vec![folder.join(SAVED)];
+            // A revert would otherwise take the VM back to images that it has left.
+            if has_same_images(&retired, &found.xml) {
+                for one in &saved {
+                    let file = folder.join(&one.file);
+                    done.extend(self.redefine(vm, one, &file).await?.then_some(file));
+                }
+            }
+            blocking(move || {
+                done.iter().try_for_each(|file| remove(file))?;
+                // It stays unless it is empty.
+                _ = fs::remove_dir(folder);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Whether libvirt takes the description in `file`.
+    async fn redefine(&self, vm: VmId, saved: &Saved, file: &Path) -> Result<bool, Refusal> {
+        let (verb, uuid, file) = (format!("{}-create", saved.kind), vm.to_string(), file.to_string_lossy());
+        let mut words = vec![verb.as_str(), &uuid, &file, "--redefine"];
+        words.extend(saved.is_current.then_some("--current"));
+        // libvirt can check the bitmaps only while the VM runs. Otherwise it does so at the next backup.
+        if saved.kind == "checkpoint" && self.domains.is_running(vm).await? {
+            words.push("--redefine-validate");
+        }
+        match self.domains.virsh.run(CHANGE, &words).await {
+            Ok(_) => Ok(true),
+            Err(failure) if is_unanswered(&failure) => Err(failure.into()),
+            Err(failure) => {
+                tracing::warn!(%vm, name = saved.name, %failure, "a {} has not returned with its VM", saved.kind);
+                Ok(false)
+            }
+        }
+    }
+}
+
+fn is_unanswered(failure: &Failure) -> bool {
+    matches!(failure.trouble, Trouble::NoDaemon | Trouble::Silent)
+}
