@@ -29,6 +29,8 @@ mod oracle;
 mod replicas;
 mod replicating;
 mod site;
+mod site_histories;
+mod snapshots;
 mod stage;
 mod states;
 mod trap;

@@ -140,6 +140,11 @@ impl Host {
         &self.folder
     }
 
+    /// The path by which the files of its mount namespace are reached from outside.
+    pub fn root(&self) -> PathBuf {
+        format!("/proc/{}/root", self.holder.id()).into()
+    }
+
     /// A command that runs in this host's namespaces.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");

@@ -26,10 +26,11 @@ fn adapter(mac: &str) -> String {
     )
 }
 
-fn sites(site: &Site, minute_ms: i64) -> (Cluster, Cluster) {
+/// The replica's cluster and the primary's, paired both ways, with `testing` in the file of each node.
+pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
     let [r, p] = [("Away", R_CAP, "r"), ("Home", P_CAP, "p")].map(|(name, cap, prefix)| {
         let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
-        let testing = format!("minute_ms = {minute_ms}").parse::<toml::Table>().unwrap();
+        let testing = testing.parse::<toml::Table>().unwrap();
         let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host)));
         cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start()
     });
@@ -125,7 +126,7 @@ fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot(
     let Some(site) = site_with(test, &["p1", "r1", "r2"], Users::Nobody) else { return };
     let [home, first, second] = site.hosts() else { panic!("three hosts") };
     let is_debian = std::env::var_os("LANDFALL_DEBIAN").is_some();
-    let (r, p) = sites(&site, if is_debian { 12_000 } else { 6_000 });
+    let (r, p) = sites(&site, if is_debian { "minute_ms = 12000" } else { "minute_ms = 6000" });
     let (r1, p1) = (r.first(), p.first());
     let (_dns, web, broken) =
         (dns(&site, home, &system), web(&site, home, &system), Machine::at(&site, home, "broken"));
@@ -195,7 +196,7 @@ fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
     let Some(volume) = Volume::new(test, 8 << 20) else { return };
-    let (home, (r, p)) = (&site.hosts()[0], sites(&site, 30_000));
+    let (home, (r, p)) = (&site.hosts()[0], sites(&site, "minute_ms = 30000"));
     let (r1, p1) = (r.first(), p.first());
     let [off, db, files] = ["off", "db", "files"].map(|name| Machine::at(&site, home, name));
     let old = off.image("vda", "8M");

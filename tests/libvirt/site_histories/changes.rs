@@ -1,0 +1,249 @@
+//! What guests, operators and accidents do to the sites beside Landfall's commands.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use landfall_kit::process::eventually;
+
+use super::History;
+use super::files::{BLOCK, Content, STRIPE, blank, pattern};
+use super::ledger::{Disks, Own, SECOND, Vm};
+use super::world::{IMAGES, Running};
+use crate::machine::{Disk, path, uuid, xml};
+use crate::stage::LONG;
+
+/// More would only take time.
+const VMS_MAX: usize = 4;
+
+impl History<'_> {
+    /// Most VMs that run write a block, wherever they run.
+    pub(super) fn write(&mut self) {
+        let copies =
+            |(number, vm): (usize, &Vm)| vm.running.clone().into_iter().flatten().map(move |copy| (number, copy));
+        let running: Vec<(usize, Running)> = self.ledger.vms.iter().enumerate().flat_map(copies).collect();
+        let mut written = Vec::new();
+        for (vm, copy) in running {
+            let side = self.world.side_of(copy.host);
+            for (target, image) in &copy.disks {
+                if self.one_in(4) {
+                    continue;
+                }
+                let number = self.ledger.begin_write(vm, side, self.ledger.vms[vm].copies[side][target].clone());
+                assert!(number < STRIPE / BLOCK, "a stripe has no block for this write");
+                let at = self.below(image.bytes as usize / STRIPE) * STRIPE + number * BLOCK;
+                let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == SECOND));
+                let command = format!("qemu-io -d {device} \"write -f -P {} {at} {BLOCK}\"", pattern(number));
+                // It fails if a run has just stopped the VM. The image tells.
+                _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.uuid, "--hmp", &command]);
+                let image = eventually(LONG, "the disk to be readable", || self.world.read(copy.host, &image.file));
+                self.ledger.end_write(copy.host, target, image);
+                written.push(format!(
+                    "{number} to {} {target} on {}",
+                    self.ledger.vms[vm].name,
+                    self.world.host(copy.host).name()
+                ));
+            }
+        }
+        self.record(&format!("write {}", written.join(", ")));
+    }
+
+    /// Draws a change and makes it; false if it makes no sense now.
+    pub(super) fn change(&mut self) -> bool {
+        let side = self.below(2);
+        let kind = self.below(12);
+        match kind {
+            0 => self.up() == [true; 2] && self.lose(side),
+            1 | 2 => self.revive(side),
+            3 => self.up()[side] && self.create(side, None, !self.one_in(4)),
+            _ => {
+                let Some((vm, copy)) = self.one_of(self.undisturbed()) else { return false };
+                match kind {
+                    4 | 5 => self.clone_of(vm, &copy),
+                    6 => self.one_in(2) && self.delete(vm, &copy),
+                    7 | 8 => !copy.disks.contains_key(SECOND) && self.attach(vm, &copy, None),
+                    9 | 10 => self.move_disk(vm, &copy),
+                    _ => self.grow(vm, &copy),
+                }
+            }
+        }
+    }
+
+    /// The VMs that run where their version counts, and that nothing is about to stop.
+    fn undisturbed(&self) -> Vec<(usize, Running)> {
+        let stays = |vm: &Vm| {
+            let phase = self.phases.of(vm.keeper, &vm.name);
+            ["sending", "unprotected", "failed_over"].contains(&phase)
+                && !self.ledger.is_homecoming
+                && !vm.may_return
+                && vm.may_fork.is_none()
+        };
+        let all = self.ledger.vms.iter().enumerate().filter(|(_, vm)| stays(vm));
+        all.filter_map(|(number, vm)| Some((number, vm.running[vm.keeper].clone()?))).collect()
+    }
+
+    /// A power cut.
+    pub(super) fn lose(&mut self, side: usize) -> bool {
+        self.record(&format!("{} is lost", self.world.clusters[side].name()));
+        self.world.clusters[side].nodes().iter().for_each(|node| node.lose());
+        let mut ran = Vec::new();
+        for number in self.world.hosts_of(side) {
+            let host = self.world.host(number);
+            for name in host.virsh(&["list", "--name"]).lines() {
+                host.kill_qemu(name);
+                ran.push((number, name.to_owned()));
+            }
+        }
+        self.lost[side] = Some(ran);
+        true
+    }
+
+    /// The power is back. Mostly libvirt starts what ran, before any agent does.
+    pub(super) fn revive(&mut self, side: usize) -> bool {
+        let Some(mut ran) = self.lost[side].take() else { return false };
+        ran.retain(|(host, name)| !self.one_in(4) && self.world.host(*host).try_virsh(&["start", name]).is_ok());
+        self.world.clusters[side].start_agents();
+        self.world.clusters[side].wait_formed();
+        self.record(&format!("{} is back, and libvirt has started {ran:?}", self.world.clusters[side].name()));
+        true
+    }
+
+    /// A new image of the user's: blank, or over a base with its content.
+    fn image(&mut self, host: usize, base: Option<&Path>) -> (PathBuf, Content) {
+        let file = Path::new(IMAGES).join(format!("{}.qcow2", self.ledger.own.len()));
+        let raw = self.world.host(host).folder().join("blank.raw");
+        fs::write(&raw, blank()).unwrap();
+        self.world.host(host).run(
+            "qemu-img",
+            &match base {
+                Some(base) => vec!["create", "-f", "qcow2", "-F", "qcow2", "-b", path(base), path(&file)],
+                None => vec!["convert", "-O", "qcow2", path(&raw), path(&file)],
+            },
+        );
+        let content = self.world.read(host, &file).unwrap().content;
+        self.ledger.own.insert((host, file.clone()), Own { content: content.clone(), hash: None });
+        (file, content)
+    }
+
+    /// Defines and starts a VM at `side`, or on the host that has its `base`.
+    pub(super) fn create(&mut self, side: usize, base: Option<(usize, &Path)>, is_protected: bool) -> bool {
+        if self.ledger.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
+            return false;
+        }
+        let name = format!("vm{}", self.ledger.vms.len());
+        let number = base.map(|(host, _)| host).or(self.one_of(self.world.hosts_of(side))).unwrap();
+        let mut images = vec![("vda", self.image(number, base.map(|(_, file)| file)))];
+        if self.one_in(2) {
+            images.push((SECOND, self.image(number, None)));
+        }
+        let (host, disks) =
+            (self.world.host(number), Vec::from_iter(images.iter().map(|(target, (file, _))| Disk::of(target, file))));
+        let file = host.folder().join("domain.xml");
+        fs::write(&file, xml(&name, &disks, "")).unwrap();
+        host.virsh(&["define", path(&file)]);
+        host.virsh(&["start", &name]);
+        self.record(&format!("{name} is created on {} with {images:?}, over {base:?}", host.name()));
+        let is_excluded = images.len() == 2 && self.one_in(2);
+        let disks: Disks = images.into_iter().map(|(target, (_, content))| (target.to_owned(), content)).collect();
+        self.ledger.vms.push(Vm::new(name.clone(), side, disks));
+        eventually(LONG, "the VM to be listed", || self.world.node(number).try_cli(["vm", "show", &name]));
+        if is_protected && self.up() == [true; 2] {
+            let excluded = if is_excluded { " --exclude vdb" } else { "" };
+            let to = self.world.clusters[1 - side].cap();
+            self.type_at(
+                side,
+                &format!("vm enable {name} --to {to} --recovery-points 6{excluded} --timeout 25s"),
+                None,
+            );
+        }
+        true
+    }
+
+    fn switch_off(&mut self, vm: usize, copy: &Running) {
+        eventually(LONG, "the VM to end", || {
+            self.world.host(copy.host).try_virsh(&["destroy", &copy.uuid, "--graceful"])
+        });
+        self.ledger.vms[vm].running[self.world.side_of(copy.host)] = None;
+    }
+
+    /// From now on nobody may write an image of the user's.
+    fn seal(&mut self, host: usize, file: &Path) {
+        if let Some(own) = self.ledger.own.get_mut(&(host, file.to_owned())) {
+            own.hash = Some(blake3::hash(&fs::read(self.world.within(host, file)).unwrap()));
+        }
+    }
+
+    /// The VM becomes a template that stays off, and a linked clone runs on its image.
+    fn clone_of(&mut self, vm: usize, copy: &Running) -> bool {
+        let base = &copy.disks["vda"].file;
+        if !base.starts_with(IMAGES) || self.ledger.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
+            return false;
+        }
+        self.switch_off(vm, copy);
+        self.seal(copy.host, base);
+        self.ledger.vms[vm].is_template = true;
+        self.record(&format!("{} becomes a template", self.ledger.vms[vm].name));
+        self.create(self.world.side_of(copy.host), Some((copy.host, base)), !self.one_in(4))
+    }
+
+    /// Its images stay.
+    fn delete(&mut self, vm: usize, copy: &Running) -> bool {
+        let (name, side) = (self.ledger.vms[vm].name.clone(), self.world.side_of(copy.host));
+        if self.phases.of(side, &name) == "failed_over" || self.ledger.vms[vm].is_forked {
+            return false;
+        }
+        self.type_at(side, &format!("vm disable {name}"), None);
+        self.switch_off(vm, copy);
+        self.world.host(copy.host).virsh(&["undefine", &uuid(&name), "--checkpoints-metadata"]);
+        copy.disks.values().for_each(|image| self.seal(copy.host, &image.file));
+        self.ledger.vms[vm].is_deleted = true;
+        self.record(&format!("{name} is deleted"));
+        true
+    }
+
+    /// Gives a VM a second disk: `moved`, or a new one. That is the stand-in if its own is excluded.
+    fn attach(&mut self, vm: usize, copy: &Running, moved: Option<(PathBuf, Content)>) -> bool {
+        let (file, content) = moved.unwrap_or_else(|| self.image(copy.host, None));
+        let words = ["attach-disk", &copy.uuid, path(&file), SECOND, "--subdriver", "qcow2", "--persistent"];
+        eventually(LONG, "the disk to be attached", || self.world.host(copy.host).try_virsh(&words));
+        let vm = &mut self.ledger.vms[vm];
+        vm.copies[vm.keeper].insert(SECOND.to_owned(), content);
+        vm.disks_since = Instant::now();
+        let step = format!("{} gets {}", vm.name, file.display());
+        self.record(&step);
+        true
+    }
+
+    fn move_disk(&mut self, vm: usize, copy: &Running) -> bool {
+        let is_plain = |vm: usize| self.ledger.vms[vm].excluded_at.is_none();
+        let has_room =
+            |(other, to): &(usize, Running)| to.host == copy.host && !to.disks.contains_key(SECOND) && is_plain(*other);
+        let to = self.one_of(self.undisturbed().into_iter().filter(has_room));
+        let (Some(image), Some((other, to)), true) = (copy.disks.get(SECOND), to, is_plain(vm)) else { return false };
+        let host = self.world.host(copy.host);
+        // No guest lets go of the disk while it runs.
+        self.switch_off(vm, copy);
+        host.virsh(&["detach-disk", &copy.uuid, SECOND, "--config"]);
+        eventually(LONG, "the VM to run again", || {
+            host.try_virsh(&["start", &copy.uuid])
+                .or_else(|said| host.try_virsh(&["domid", &copy.uuid]).ok().filter(|id| id != "-").ok_or(said))
+        });
+        let from = &mut self.ledger.vms[vm];
+        let content = from.copies[from.keeper].remove(SECOND).unwrap();
+        from.disks_since = Instant::now();
+        let step = format!("{} gives up its second disk", from.name);
+        self.record(&step);
+        self.attach(other, &to, Some((image.file.clone(), content)))
+    }
+
+    fn grow(&mut self, vm: usize, copy: &Running) -> bool {
+        let (target, image) = self.one_of(&copy.disks).unwrap();
+        let size = format!("{}B", image.bytes + STRIPE as u64);
+        // QEMU refuses it while the disk is read.
+        eventually(LONG, "the disk to grow", || {
+            self.world.host(copy.host).try_virsh(&["blockresize", &copy.uuid, target, &size])
+        });
+        self.record(&format!("{target} of {} grows to {size}", self.ledger.vms[vm].name));
+        true
+    }
+}

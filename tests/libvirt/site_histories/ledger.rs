@@ -1,0 +1,325 @@
+//! The oracle of a history: every write, and what each VM must read.
+//!
+//! - A disk holds a state that it has had, never a mixture of two.
+//! - A VM reads what it wrote. Only an unplanned failover loses something, and no more than it announces.
+//! - A VM runs twice only after such a failover.
+//! - Each write is in a disk, a listed point or a branch, until that branch is discarded.
+//! - The user's images change only by their VM, or in its failback. Bases and the images of deleted VMs keep their hash.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use landfall_kit::process::eventually;
+
+use super::PATIENCE;
+use super::files::{Content, kept_images};
+use super::world::{Image, Phases, Running, World};
+use crate::machine::uuid;
+
+/// The only disk that is excluded or moved.
+pub const SECOND: &str = "vdb";
+/// How much later than its instant a point may be dated on a busy machine.
+const DATING: Duration = Duration::from_secs(10);
+
+pub type Disks = BTreeMap<String, Content>;
+/// A host, and a path there.
+pub type File = (usize, PathBuf);
+
+struct Write {
+    vm: usize,
+    side: usize,
+    /// What its disk held.
+    before: Content,
+    /// When it was on the disk; `None` if it has failed or is discarded.
+    done_at: Option<Instant>,
+}
+
+/// A command that may start a VM from a point.
+#[derive(Clone, Copy, Debug)]
+pub struct Fork {
+    pub side: usize,
+    pub typed_at: Instant,
+    pub is_newest: bool,
+}
+
+#[derive(Debug)]
+pub struct Vm {
+    pub name: String,
+    /// The site whose version counts.
+    pub keeper: usize,
+    /// What it held at each site when it last ran there.
+    pub copies: [Disks; 2],
+    pub running: [Option<Running>; 2],
+    /// The site at which its second disk is excluded.
+    pub excluded_at: Option<usize>,
+    /// Since when points must have the keeper's disks: they were attached, or the keeper has changed.
+    pub disks_since: Instant,
+    /// When a point last had all that it wrote.
+    pub arrived_at: Option<Instant>,
+    pub may_fork: Option<Fork>,
+    /// Whether the other site has a version of its own.
+    pub is_forked: bool,
+    /// Whether somebody has chosen the other site's version, by `cancel` or `resolve`.
+    pub may_return: bool,
+    pub is_template: bool,
+    pub is_deleted: bool,
+}
+
+/// An image that the user has made.
+pub struct Own {
+    pub content: Content,
+    /// Its hash, once nobody may write it.
+    pub hash: Option<blake3::Hash>,
+}
+
+#[derive(Default)]
+pub struct Ledger {
+    pub vms: Vec<Vm>,
+    pub own: BTreeMap<File, Own>,
+    /// Whether a run may be bringing VMs home.
+    pub is_homecoming: bool,
+    /// A VM and the site at which one of its branches may have been discarded.
+    pub discarding: Option<(usize, usize)>,
+    /// How often a VM has changed its site.
+    pub arrivals: usize,
+    /// The first write has the number 1.
+    writes: Vec<Write>,
+    /// The images in storages that had writes which no disk has.
+    keepers: Vec<File>,
+}
+
+fn contents(running: &Running) -> Disks {
+    running.disks.iter().map(|(target, image)| (target.clone(), image.content.clone())).collect()
+}
+
+impl Vm {
+    pub fn new(name: String, side: usize, disks: Disks) -> Self {
+        let mut copies = [Disks::new(), Disks::new()];
+        copies[side] = disks;
+        Self {
+            name,
+            keeper: side,
+            copies,
+            running: [None, None],
+            excluded_at: None,
+            disks_since: Instant::now(),
+            arrived_at: None,
+            may_fork: None,
+            is_forked: false,
+            may_return: false,
+            is_template: false,
+            is_deleted: false,
+        }
+    }
+
+    /// The disks that the other site must get.
+    pub fn replicated(&self) -> Disks {
+        let mut disks = self.copies[self.keeper].clone();
+        disks.retain(|target, _| self.excluded_at.is_none() || target != SECOND);
+        disks
+    }
+
+    fn pass_to(&mut self, side: usize) {
+        (self.keeper, self.disks_since, self.arrived_at) = (side, Instant::now(), None);
+        (self.is_forked, self.may_return, self.may_fork) = (false, false, None);
+    }
+
+    /// What it must hold after a move to `side` without loss. An excluded disk returns, and is anything elsewhere.
+    fn handed_over(&self, side: usize, found: &Disks) -> Disks {
+        let mut disks = self.replicated();
+        let second = self.excluded_at.and_then(|at| if at == side { &self.copies[side] } else { found }.get(SECOND));
+        disks.extend(second.map(|content| (SECOND.to_owned(), content.clone())));
+        disks
+    }
+}
+
+impl Ledger {
+    /// The number of a write that is about to be made.
+    pub fn begin_write(&mut self, vm: usize, side: usize, before: Content) -> usize {
+        self.writes.push(Write { vm, side, before, done_at: None });
+        self.writes.len()
+    }
+
+    /// Takes in what the disk `target` on `host` holds after the newest write.
+    pub fn end_write(&mut self, host: usize, target: &str, image: Image) {
+        let number = self.writes.len();
+        let write = self.writes.last_mut().unwrap();
+        if image.content.contains(&number) {
+            write.done_at = Some(Instant::now());
+            if let Some(own) = self.own.get_mut(&(host, image.file)) {
+                own.content.insert(number);
+            }
+            self.vms[write.vm].copies[write.side].get_mut(target).unwrap().insert(number);
+        }
+    }
+
+    pub fn is_a_state(&self, image: &Image) -> Result<(), String> {
+        let mut before = image.content.clone();
+        match before.pop_last().map(|last| self.writes.get(last - 1)) {
+            Some(last) if last.is_none_or(|last| last.before != before) => {
+                Err(format!("no disk has ever held {image:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Nothing that a command has begun is still to come.
+    pub fn at_rest(&mut self, phases: &Phases) {
+        self.is_homecoming = false;
+        for vm in &mut self.vms {
+            vm.may_fork.take_if(|fork| phases.of(fork.side, &vm.name) == "receiving");
+        }
+    }
+
+    /// Holds each VM that runs against what it wrote. Says which have changed their site.
+    pub fn judge(&mut self, world: &World, phases: &Phases, running: Vec<Running>) -> Vec<String> {
+        let (mut arrivals, mut running) = (Vec::new(), running);
+        for number in 0..self.vms.len() {
+            let id = uuid(&self.vms[number].name);
+            let mut now = [None, None];
+            for copy in running.extract_if(.., |copy| copy.uuid == id) {
+                let before = now[world.side_of(copy.host)].replace(copy);
+                assert!(before.is_none(), "{} runs on two hosts of a site", self.vms[number].name);
+            }
+            if !self.vms[number].is_deleted {
+                arrivals.extend(self.judge_vm(world, phases, number, &now));
+                self.vms[number].running = now;
+            }
+        }
+        self.arrivals += arrivals.len();
+        arrivals
+    }
+
+    fn judge_vm(
+        &mut self,
+        world: &World,
+        phases: &Phases,
+        number: usize,
+        now: &[Option<Running>; 2],
+    ) -> Option<String> {
+        let vm = &self.vms[number];
+        let (name, other) = (vm.name.clone(), 1 - vm.keeper);
+        let (phase, found) = (phases.of(vm.keeper, &name), now[other].as_ref().map(contents));
+        let run = |copy: &Option<Running>| copy.as_ref().map(|copy| (copy.host, copy.run.clone()));
+        let is_new = found.is_some() && run(&now[other]) != run(&vm.running[other]);
+        let has_let_go = ["leaving", "left", "returning", "receiving"].contains(&phase);
+        let is_unplanned = || {
+            let status = world.clusters[other].first().try_cli(["failover", "status", &uuid(&name)]).ok();
+            status.filter(|status| status["kind"] == "unplanned")
+        };
+        let fork =
+            vm.may_fork.filter(|fork| is_new && fork.side == other).and_then(|fork| Some((fork, is_unplanned()?)));
+        let how = if let (Some((fork, status)), Some(found)) = (fork, &found) {
+            self.check_loss(vm, found, fork, Duration::from_secs(status["loss_seconds"].as_u64().unwrap()));
+            Some("from a point")
+        } else if vm.may_return && phase == "receiving" {
+            Some("as it was there")
+        } else if let Some(found) = found.as_ref().filter(|_| if vm.is_forked { is_new && has_let_go } else { true }) {
+            assert!(now[vm.keeper].is_none(), "{name} runs twice: {vm:?}");
+            assert_eq!(*found, vm.handed_over(other, found), "{name} has not arrived with what it wrote: {vm:?}");
+            Some("without loss")
+        } else {
+            None
+        };
+        let vm = &mut self.vms[number];
+        if let Some(how) = how {
+            vm.pass_to(other);
+            vm.is_forked = how == "from a point";
+            if let Some(found) = found.filter(|_| how != "as it was there") {
+                vm.copies[other] = found;
+            }
+        }
+        for (side, copy) in now.iter().enumerate() {
+            let is_same = copy.as_ref().is_none_or(|copy| contents(copy) == vm.copies[side]);
+            assert!(is_same, "{name} does not read what it wrote: {copy:?} is not as in {vm:?}");
+        }
+        how.map(|how| format!("{name} is at {} {how}: {:?}", world.clusters[other].name(), vm.copies[other]))
+    }
+
+    /// `found` must have all that the VM wrote until `loss` before its failover, and nothing else.
+    fn check_loss(&self, vm: &Vm, found: &Disks, fork: Fork, loss: Duration) {
+        let announced = fork.typed_at.checked_sub(loss + DATING);
+        let until = announced.max(vm.arrived_at.filter(|_| fork.is_newest));
+        let Some(until) = until.filter(|until| *until > vm.disks_since) else { return };
+        for (target, wrote) in vm.replicated() {
+            let is_due = |number: &&usize| self.writes[**number - 1].done_at.is_some_and(|at| at < until);
+            let due: Content = wrote.iter().filter(is_due).copied().collect();
+            let has = found.get(&target).cloned().unwrap_or_default();
+            let is_right = due.is_subset(&has) && has.is_subset(&wrote);
+            assert!(is_right, "{target} has {has:?} after a loss of {loss:?}, and must have {due:?}: {vm:?}");
+        }
+    }
+
+    /// Checks the user's images, and finds each write.
+    pub fn check_files(&mut self, world: &World) {
+        let mut found = Content::new();
+        for ((host, file), own) in &mut self.own {
+            if let Some(hash) = own.hash {
+                let now = blake3::hash(&fs::read(world.within(*host, file)).unwrap());
+                assert_eq!(now, hash, "{} was written, and is a base or belongs to no VM", file.display());
+            } else if let Some(now) = self.vms.iter().find_map(|vm| in_use(vm, *host, file)) {
+                own.content = now;
+            } else {
+                let is_excluded = |vm: &Vm| {
+                    vm.excluded_at == Some(world.side_of(*host))
+                        && vm.copies[world.side_of(*host)].get(SECOND) == Some(&own.content)
+                };
+                let may_change = self.is_homecoming && (own.content.is_empty() || !self.vms.iter().any(is_excluded));
+                let now = world.read(*host, file).map(|image| image.content);
+                assert!(
+                    may_change || now.as_ref() == Ok(&own.content),
+                    "{} had {:?}, and has {now:?}",
+                    file.display(),
+                    own.content
+                );
+                own.content = now.unwrap_or_default();
+            }
+            found.extend(&own.content);
+        }
+        let in_use = self
+            .vms
+            .iter()
+            .flat_map(|vm| (0..2).filter(|side| vm.running[*side].is_some()).map(|side| &vm.copies[side]));
+        found.extend(in_use.flat_map(Disks::values).flatten());
+        let done = self.writes.iter().zip(1..).filter(|(write, _)| write.done_at.is_some());
+        let mut missing: Content = done.map(|(_, number)| number).filter(|number| !found.contains(number)).collect();
+        let discarded = self.discarding.take();
+        // An image may be renamed or merged just when it is looked for.
+        eventually(PATIENCE, "each write to be in a disk, a point or a branch", || {
+            self.find(world, &mut missing);
+            let is_discarded = |write: &Write| Some((write.vm, write.side)) == discarded;
+            for number in
+                missing.clone().into_iter().filter(|number| is_discarded(&self.writes[number - 1])).collect::<Vec<_>>()
+            {
+                self.writes[number - 1].done_at = None;
+                missing.remove(&number);
+            }
+            if missing.is_empty() { Ok(()) } else { Err(format!("the writes {missing:?} are lost")) }
+        });
+    }
+
+    /// Takes out of `missing` what the storages have.
+    fn find(&mut self, world: &World, missing: &mut Content) {
+        let of_host = |host| kept_images(world, host).into_iter().map(move |file| (host, file));
+        let mut kept: Vec<File> = world.hosts().flat_map(of_host).collect();
+        kept.sort_by_key(|file| !self.keepers.contains(file));
+        self.keepers.clear();
+        for (host, file) in kept {
+            let before = missing.len();
+            if before > 0
+                && let Ok(image) = world.read(host, &file)
+            {
+                missing.retain(|number| !image.content.contains(number));
+            }
+            self.keepers.extend((missing.len() < before).then_some((host, file)));
+        }
+    }
+}
+
+/// What `file` holds, if `vm` runs from it.
+fn in_use(vm: &Vm, host: usize, file: &std::path::Path) -> Option<Content> {
+    let copies = vm.running.iter().flatten().filter(|copy| copy.host == host);
+    copies.flat_map(|copy| copy.disks.values()).find(|image| image.file == file).map(|image| image.content.clone())
+}

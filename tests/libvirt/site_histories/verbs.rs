@@ -1,0 +1,195 @@
+//! The commands of a history, and the accidents that strike while one runs.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use landfall_kit::process::Answer;
+use serde_json::Value;
+
+use super::ledger::Fork;
+use super::{History, PATIENCE};
+use crate::machine::uuid;
+
+/// How often it is drawn; the phases of a VM in which it makes sense, at the site where it is typed; its words; its options.
+/// Words in capitals are filled in.
+type Verb = (usize, &'static str, &'static str, &'static [&'static str]);
+
+#[rustfmt::skip]
+const VERBS: [Verb; 24] = [
+    (8, "receiving", "site failover THERE --yes", &["--before 3s", "--force", "--except VM", "--skip-verify", "--no-wait"]),
+    (5, "sending", "site failover HERE --yes", &["--force", "--except VM", "--no-wait"]),
+    (9, "failed_over branched left sending", "site failback --yes", &["VM", "--start +6s", "--force", "--no-wait"]),
+    (2, "receiving", "site drill", &["--keep", "--before 3s", "--except VM", "--skip-verify", "--no-wait"]),
+    (4, "failed_over", "site cancel --yes", &[]),
+    (1, "unprotected", "site protect --yes --recovery-points 6", &["--except VM"]),
+    (2, "receiving", "failover test VM WAIT", &["--point POINT", "--skip-verify"]),
+    (1, "receiving", "failover test VM --stop WAIT", &[]),
+    (3, "sending", "failover planned VM --yes WAIT", &[]),
+    (4, "receiving", "failover unplanned VM --yes WAIT", &["--point POINT", "--force", "--verify-first"]),
+    (2, "failed_over", "failover complete VM", &[]),
+    (3, "failed_over leaving", "failover cancel VM --yes WAIT", &[]),
+    (3, "failed_over", "failover reverse VM WAIT", &[]),
+    (2, "failed_over branched", "failover resolve VM --keep here --yes WAIT", &[]),
+    (2, "failed_over branched", "failover resolve VM --keep there --yes WAIT", &[]),
+    (3, "sending receiving", "failover discard VM --branch BRANCH --yes", &[]),
+    (3, "unprotected", "vm enable VM --to THERE --recovery-points 6 WAIT", &["--exclude vdb"]),
+    (1, "sending receiving failed_over", "vm disable VM", &[]),
+    (1, "sending receiving", "vm pause VM", &[]),
+    (1, "sending", "vm resync VM", &[]),
+    (1, "sending receiving", "vm set VM --order 1", &[]),
+    (1, "receiving", "vm move VM --to NODE WAIT", &[]),
+    (1, "sending failed_over", "vm stop VM", &[]),
+    (6, "sending failed_over unprotected", "vm start VM", &[]),
+];
+
+/// What strikes a host while a command runs. Each is repaired before the next step.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Accident {
+    Agent,
+    VmService,
+    Site,
+    FullStorage,
+}
+
+/// The command for an action that is due.
+fn advised(action: &str) -> Option<&'static str> {
+    let beginning = match action {
+        "keep_here" => "failover resolve VM --keep here".to_owned(),
+        "complete" | "reverse" | "unplanned" => format!("failover {action}"),
+        _ => return None,
+    };
+    VERBS.iter().map(|verb| verb.2).find(|words| words.starts_with(&beginning))
+}
+
+impl History<'_> {
+    /// Draws a command and types it; false if it makes no sense now. One in eight is typed whatever the VM's phase.
+    pub(super) fn command(&mut self) -> bool {
+        let (_, phases, words, options) = *self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
+        let (is_blind, is_advised) = (self.one_in(8), self.one_in(8));
+        let vms = self.ledger.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted);
+        let places =
+            vms.flat_map(|(number, vm)| [0, 1].map(|side| (number, &vm.name, side))).filter(|place| self.up()[place.2]);
+        let fitting = places.filter_map(|(vm, name, side)| match is_advised {
+            true => Some((vm, side, advised(self.phases.due(side, name)?)?)),
+            false => (is_blind || phases.split(' ').any(|phase| phase == self.phases.of(side, name)))
+                .then_some((vm, side, words)),
+        });
+        let Some((vm, side, words)) = self.one_of(fitting) else { return false };
+        let options = options.iter().filter(|_| !is_advised && self.one_in(4)).copied();
+        let words = [words].into_iter().chain(options).flat_map(|words| words.split(' '));
+        let Some(words) = words.map(|word| self.filled(word, vm, side)).collect::<Option<Vec<_>>>() else {
+            return false;
+        };
+        let (line, known) = (words.join(" "), &self.ledger.vms[vm]);
+        if line.starts_with("vm start") && (known.is_template || known.running[side].is_some()) {
+            return false;
+        }
+        let there = self.world.clusters[1 - side].cap();
+        let is_unplanned =
+            line.starts_with(&format!("site failover {there}")) || line.starts_with("failover unplanned");
+        if is_unplanned && self.up()[1 - side] && !self.one_in(4) {
+            self.lose(1 - side);
+        } else if (line.starts_with("site failback") || line.starts_with("failover re"))
+            && !self.one_in(8)
+            && self.revive(1 - side)
+        {
+            self.check();
+            self.write();
+        }
+        let accidents = [Accident::Agent, Accident::Agent, Accident::VmService, Accident::Site, Accident::FullStorage];
+        let hosts = self.world.hosts().filter(|host| self.up()[self.world.side_of(*host)]);
+        let accident = self.one_of(accidents).zip(self.one_of(hosts)).filter(|_| self.one_in(4));
+        self.type_at(side, &line, accident);
+        if line.contains("--no-wait") {
+            sleep(Duration::from_millis(self.below(3000) as u64));
+            self.check();
+            self.write();
+            if self.one_in(2) {
+                self.type_at(side, "site cancel --yes", None);
+            }
+        }
+        true
+    }
+
+    /// `None` if there is nothing that the word could stand for.
+    fn filled(&self, word: &str, vm: usize, side: usize) -> Option<String> {
+        let (name, cluster) = (&self.ledger.vms[vm].name, &self.world.clusters[side]);
+        let ask = |noun: &str, verb: &str| cluster.first().try_cli([noun, verb, &uuid(name)]).ok();
+        Some(match word {
+            "VM" => name.clone(),
+            "HERE" => cluster.cap().to_owned(),
+            "THERE" => self.world.clusters[1 - side].cap().to_owned(),
+            "NODE" => self.one_of(cluster.nodes()).filter(|_| cluster.nodes().len() > 1)?.name().to_owned(),
+            "POINT" => self.one_of(ask("point", "list")?.as_array()?)?["point"].to_string(),
+            "BRANCH" => self.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
+            "WAIT" => format!("--timeout {}s", PATIENCE.as_secs()),
+            word => word.to_owned(),
+        })
+    }
+
+    /// Types a command at a node of `side`. It may be refused or fail: only the ledger judges what comes of it.
+    pub(super) fn type_at(&mut self, side: usize, line: &str, accident: Option<(Accident, usize)>) {
+        let (node, typed_at) = (self.one_of(self.world.clusters[side].nodes()).unwrap(), Instant::now());
+        self.record(&format!("{}$ landfall {line}", node.name()));
+        let answer = std::thread::scope(|scope| {
+            let answer = scope.spawn(|| node.call_within(2 * PATIENCE, line.split(' ')));
+            if let Some((accident, host)) = accident {
+                self.strike(accident, host);
+            }
+            answer.join().unwrap()
+        });
+        let said = answer.stderr.lines().filter(|_| answer.code != Some(0)).collect::<Vec<_>>().join(" ");
+        self.record(&format!("  exit {:?} {said}", answer.code));
+        assert!(!answer.stderr.contains("Usage:"), "{answer}");
+        self.permit(side, line, typed_at, &answer);
+    }
+
+    fn strike(&mut self, accident: Accident, host: usize) {
+        sleep(Duration::from_millis(self.below(3000) as u64));
+        let (node, side) = (self.world.node(host), self.world.side_of(host));
+        self.record(&format!("  {accident:?} at {}", node.name()));
+        match accident {
+            Accident::Agent => node.restart_agent(),
+            Accident::VmService => _ = node.kill_with_argument("vm-service"),
+            Accident::Site => _ = self.lose(side) && self.revive(side),
+            Accident::FullStorage => {
+                self.world.fill(host, true);
+                sleep(Duration::from_secs(4));
+                self.world.fill(host, false);
+            }
+        }
+    }
+
+    /// Tells the ledger what a command allows.
+    fn permit(&mut self, side: usize, line: &str, typed_at: Instant, answer: &Answer) {
+        // Refused, or not found.
+        if matches!(answer.code, Some(3 | 4)) {
+            return;
+        }
+        let is = |beginning: &str| line.starts_with(beginning);
+        let [here, there] = [side, 1 - side].map(|side| format!("site failover {}", self.world.clusters[side].cap()));
+        self.ledger.is_homecoming |= is(&here) || is("site failback");
+        for (number, vm) in self.ledger.vms.iter_mut().enumerate() {
+            let is_named = line.split(' ').any(|word| word == vm.name);
+            if is(&there) && !is_named || is("failover unplanned") && is_named {
+                let is_newest = !line.contains("--before") && !line.contains("--point");
+                let fork = vm.may_fork.filter(|fork| fork.side == side).unwrap_or(Fork { side, typed_at, is_newest });
+                vm.may_fork =
+                    Some(Fork { is_newest: is_newest && fork.is_newest, ..fork }).filter(|_| vm.keeper != side);
+            }
+            let keeps_other = line.contains(if vm.keeper == side { "--keep there" } else { "--keep here" });
+            vm.may_return |= is("site cancel") && self.phases.of(side, &vm.name) != "sending"
+                || is_named && (is("failover cancel") || keeps_other);
+            vm.may_return &= !(is("site failback") || is_named && is("failover reverse"));
+            if is_named && is("failover discard") {
+                self.ledger.discarding = Some((number, side));
+            }
+            if is_named && is("vm enable") {
+                let shown =
+                    self.world.clusters[side].first().try_cli(["vm", "show", &uuid(&vm.name)]).unwrap_or(Value::Null);
+                vm.excluded_at = (shown["excluded_disks"][0] == "vdb").then_some(side);
+                vm.disks_since = Instant::now();
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The two sites of a history, and what libvirt and the agents show of their VMs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_kit::process::{Cluster, Node, eventually, pair};
+use serde_json::Value;
+
+use super::files::{self, Content};
+use crate::machine::{path, uuid};
+use crate::site::{Host, Site, Users, outcome};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
+
+/// Each host has its own.
+pub const IMAGES: &str = "/var/lib/libvirt/images";
+/// The size of a storage that is not full. It takes memory only for what is written.
+const ROOM: &str = "size=8G";
+
+/// The sites are numbered: the VMs begin at 0. So are the hosts, through both sites.
+pub struct World {
+    pub clusters: [Cluster; 2],
+    site: Site,
+}
+
+/// A domain that runs.
+#[derive(Clone, Debug)]
+pub struct Running {
+    pub uuid: String,
+    pub host: usize,
+    /// libvirt's number for this run.
+    pub run: String,
+    pub disks: BTreeMap<String, Image>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Image {
+    pub file: PathBuf,
+    pub bytes: u64,
+    pub content: Content,
+}
+
+/// What each site says of each VM, by its UUID: the phase, and the action that is due.
+#[derive(Debug, Default, PartialEq)]
+pub struct Phases([BTreeMap<String, (String, Option<String>)>; 2]);
+
+impl Phases {
+    /// Empty if the site is lost, or does not know the VM.
+    pub fn of(&self, side: usize, vm: &str) -> &str {
+        self.0[side].get(&uuid(vm)).map_or("", |(phase, _)| phase)
+    }
+
+    pub fn due(&self, side: usize, vm: &str) -> Option<&str> {
+        self.0[side].get(&uuid(vm))?.1.as_deref()
+    }
+}
+
+/// What a command prints, once the node has a quorum again.
+fn asked(node: &Node, line: &str) -> Value {
+    eventually(LONG, line, || node.try_cli(line.split(' ')))
+}
+
+fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
+    Some(text.split_once(before)?.1.split_once(after)?.0)
+}
+
+impl World {
+    pub fn of(names: &[&str]) -> Self {
+        let site = Site::of(names, Users::Root);
+        let testing: toml::Table = "interval_ms = 1500\nminute_ms = 1000".parse().unwrap();
+        let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
+            let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
+            let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(&site, host)));
+            cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).create()
+        });
+        let world = Self { clusters, site };
+        for number in 0..names.len() {
+            let (host, storage) = (world.host(number), world.node(number).storage_path());
+            host.run("mount", &["-t", "tmpfs", "-o", ROOM, "-o", "mode=755", "tmpfs", path(&storage)]);
+            fs::create_dir_all(world.within(number, Path::new(IMAGES))).unwrap();
+        }
+        std::thread::scope(|scope| {
+            for cluster in &world.clusters {
+                scope.spawn(|| {
+                    cluster.start_agents();
+                    cluster.form();
+                });
+            }
+        });
+        let [home, away] = &world.clusters;
+        pair(home, away);
+        away.first().cli(["settings", "set", "replication_enabled=true"]);
+        allow_return(home);
+        world
+    }
+
+    pub fn host(&self, number: usize) -> &Host {
+        &self.site.hosts()[number]
+    }
+
+    pub fn side_of(&self, host: usize) -> usize {
+        usize::from(self.host(host).name().starts_with('r'))
+    }
+
+    pub fn node(&self, host: usize) -> &Node {
+        self.clusters[self.side_of(host)].node(self.host(host).name())
+    }
+
+    pub fn hosts(&self) -> std::ops::Range<usize> {
+        0..self.site.hosts().len()
+    }
+
+    pub fn hosts_of(&self, side: usize) -> impl Iterator<Item = usize> {
+        self.hosts().filter(move |host| self.side_of(*host) == side)
+    }
+
+    /// The path by which this test reaches a file of `host`.
+    pub fn within(&self, host: usize, file: &Path) -> PathBuf {
+        self.host(host).root().join(file.strip_prefix("/").unwrap())
+    }
+
+    /// Reads an image of `host` with `qemu-img`.
+    pub fn read(&self, host: usize, file: &Path) -> Result<Image, String> {
+        let raw = self.host(host).folder().join("read.raw");
+        outcome(self.host(host).command("qemu-img").args(["convert", "-U", "-O", "raw"]).arg(file).arg(&raw))?;
+        let content = files::decode(&raw).map_err(|why| format!("{}: {why}", file.display()))?;
+        Ok(Image { file: file.to_owned(), bytes: raw.metadata().unwrap().len(), content })
+    }
+
+    /// Every domain that runs, with what its disks hold.
+    pub fn running(&self) -> Result<Vec<Running>, String> {
+        let mut all = Vec::new();
+        for host in self.hosts() {
+            for uuid in self.host(host).try_virsh(&["list", "--uuid"])?.split_whitespace() {
+                let xml = self.host(host).try_virsh(&["dumpxml", uuid])?;
+                let run = between(&xml, " id='", "'").ok_or("it has just ended")?.to_owned();
+                let mut disks = BTreeMap::new();
+                for disk in xml.split("<disk ").skip(1).filter(|disk| disk.contains("device='disk'")) {
+                    let found = between(disk, "<target dev='", "'").zip(between(disk, "<source file='", "'"));
+                    let (target, file) = found.ok_or(disk)?;
+                    disks.insert(target.to_owned(), self.read(host, Path::new(file))?);
+                }
+                all.push(Running { uuid: uuid.to_owned(), host, run, disks });
+            }
+        }
+        Ok(all)
+    }
+
+    pub fn phases(&self, up: [bool; 2]) -> Phases {
+        let row = |vm: &Value| {
+            let (text, next) = (|value: &Value| value.as_str().map(str::to_owned), &vm["next"]);
+            let due = text(&next["action"]).filter(|_| next["need"] == "due" && next["site"] == "here");
+            (text(&vm["uuid"]).unwrap(), (text(&vm["phase"]).unwrap(), due))
+        };
+        Phases([0, 1].map(|side| {
+            let listed = if up[side] { asked(self.clusters[side].first(), "vm list") } else { Value::Null };
+            listed.as_array().into_iter().flatten().map(row).collect()
+        }))
+    }
+
+    /// Whether nothing is under way at the sites that are `up`.
+    pub fn is_at_rest(&self, up: [bool; 2]) -> bool {
+        let has_run = |side: usize| {
+            let last = self.clusters[side].first().try_cli(["site", "status", "last"]);
+            last.is_ok_and(|run| run["state"] == "running")
+        };
+        let is_changing = |(phase, _): &(String, _)| ["leaving", "cancelling", "reversing"].contains(&phase.as_str());
+        !(0..2).any(|side| up[side] && has_run(side))
+            && !self.phases(up).0.iter().flat_map(BTreeMap::values).any(is_changing)
+    }
+
+    /// Leaves the storage of `host` no room, or gives it back.
+    pub fn fill(&self, host: usize, is_full: bool) {
+        let storage = self.node(host).storage_path();
+        // The kernel refuses a size below what is used, which may have grown meanwhile.
+        eventually(LONG, "the storage to take its size", || {
+            let used = self.host(host).run("df", &["-k", "--output=used", path(&storage)]);
+            let full = format!("size={}k", used.split_whitespace().last().unwrap().parse::<u64>().unwrap() + 4);
+            let options = format!("remount,{}", if is_full { &full } else { ROOM });
+            outcome(self.host(host).command("mount").args(["-o", &options, path(&storage)]))
+        });
+    }
+
+    /// The images in all storages, for a failure's report.
+    pub fn listing(&self) -> String {
+        let of = |host| {
+            outcome(self.host(host).command("find").arg(self.node(host).storage_path()).args(["-name", "vd*.qcow2"]))
+        };
+        self.hosts().map(|host| of(host).unwrap_or_else(|said| said) + "\n").collect()
+    }
+}

@@ -1,0 +1,70 @@
+//! libvirt's snapshots and other programs' checkpoints come home with the images that they lie in.
+
+use landfall_kit::process::{Node, eventually};
+
+use crate::job::Job;
+use crate::machine::{Disk, Machine, image, path};
+use crate::site;
+use crate::site_histories::files::blank;
+use crate::stage::{LONG, MAIL, paused, replicated};
+use crate::whole_site::sites;
+
+fn typed(node: &Node, line: &str) -> String {
+    let answer = node.call_within(LONG, line.split(' '));
+    assert_eq!(answer.code, Some(0), "{answer}");
+    answer.stdout
+}
+
+#[test]
+fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
+    let Some(site) = site("snapshots and checkpoints return with their images", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 1000");
+    let (r1, p1) = (r.first(), p.first());
+    let machine = Machine::at(&site, home, MAIL);
+    let [raw, file] = ["vda.raw", "vda.qcow2"].map(|name| machine.folder.join(name));
+    std::fs::write(&raw, blank()).unwrap();
+    image(&["convert", "-O", "qcow2", path(&raw), path(&file)]);
+    machine.define(&[Disk::of("vda", &file)], "");
+    // The child's name comes first in the alphabet.
+    for name in ["before upgrade", "after upgrade"] {
+        home.virsh(&["snapshot-create-as", MAIL, name]);
+    }
+    home.virsh(&["start", MAIL]);
+    machine.begin(&Job::of(&["vda"]).mark("theirs"));
+    machine.end();
+    let snapshots =
+        || [home.virsh(&["snapshot-list", MAIL, "--tree"]), home.virsh(&["snapshot-current", MAIL, "--name"])];
+    let before = snapshots();
+    replicated(&r, &p);
+
+    typed(p1, "failover planned mail --yes --wait");
+    Machine::at(&site, away, MAIL).write("vda", 7, "-f 1M 64k");
+    typed(r1, "site failback --yes");
+    assert_eq!(snapshots(), before);
+    home.virsh(&["suspend", MAIL]);
+    paused(p1, home, || {
+        machine.begin(&Job::of(&["vda"]).since("theirs"));
+        assert_eq!(machine.changed("vda"), [(1024, 64)], "their next backup has what was written away");
+        machine.end();
+    });
+    home.virsh(&["resume", MAIL]);
+
+    // One step at a time, the VM comes home to its replica's folder.
+    typed(p1, "failover planned mail --yes --wait");
+    typed(r1, "failover reverse mail --wait");
+    eventually(LONG, "the plan to name them", || {
+        let plan = r1.call(["failover", "planned", MAIL, "--dry-run", "-o", "json"]).stdout;
+        if plan.contains("snapshot 'before upgrade'") && plan.contains("checkpoint 'theirs'") {
+            Ok(())
+        } else {
+            Err(plan)
+        }
+    });
+    eventually(LONG, "the way home", || r1.try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
+    typed(p1, "failover reverse mail --wait");
+    eventually(LONG, "doctor to name them", || {
+        p1.call(["doctor", "-o", "json"]).stdout.contains("snapshots_left_behind")
+    });
+    assert_eq!(home.virsh(&["snapshot-list", MAIL, "--name"]), "");
+}
