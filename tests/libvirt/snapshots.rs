@@ -19,7 +19,7 @@ fn typed(node: &Node, line: &str) -> String {
 fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
     let Some(site) = site("snapshots and checkpoints return with their images", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
-    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 1000");
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 40000");
     let (r1, p1) = (r.first(), p.first());
     let machine = Machine::at(&site, home, MAIL);
     let [raw, file] = ["vda.raw", "vda.qcow2"].map(|name| machine.folder.join(name));

@@ -47,6 +47,7 @@ pub struct Fork {
 #[derive(Debug)]
 pub struct Vm {
     pub name: String,
+    pub home: usize,
     /// The site whose version counts.
     pub keeper: usize,
     /// What it held at each site when it last ran there.
@@ -100,6 +101,7 @@ impl Vm {
         copies[side] = disks;
         Self {
             name,
+            home: side,
             keeper: side,
             copies,
             running: [None, None],
@@ -214,7 +216,7 @@ impl Ledger {
         let how = if let (Some((fork, status)), Some(found)) = (fork, &found) {
             self.check_loss(vm, found, fork, Duration::from_secs(status["loss_seconds"].as_u64().unwrap()));
             Some("from a point")
-        } else if vm.may_return && phase == "receiving" {
+        } else if vm.may_return && phase == "receiving" && phases.of(other, &name) != "failed_over" {
             Some("as it was there")
         } else if let Some(found) = found.as_ref().filter(|_| if vm.is_forked { is_new && has_let_go } else { true }) {
             assert!(now[vm.keeper].is_none(), "{name} runs twice: {vm:?}");

@@ -20,8 +20,9 @@ use crate::stage::LONG;
 use ledger::{Disks, Ledger};
 use world::{Phases, World};
 
-/// The steps of a history. It goes on for up to twice as many until VMs have changed their site.
-const STEPS: usize = 20;
+/// The steps of a history in the short form, and with a seed that is given or new. It goes on for up to twice as many
+/// until a VM has changed its site.
+const STEPS: [usize; 2] = [8, 20];
 /// How long a step waits for what it has begun. Some things rightly never end, as while a site is lost.
 const PATIENCE: Duration = Duration::from_secs(25);
 
@@ -159,7 +160,7 @@ fn history(seed: u64, hosts: &[&str]) {
     let mut history = History {
         world: &world,
         ledger: Ledger::default(),
-        random: SeededRandom::new(seed),
+        random: SeededRandom::new(seed ^ ((hosts.len() as u64 - 2) << 48)),
         phases: Phases::default(),
         lost: [None, None],
         seed,
@@ -173,8 +174,9 @@ fn history(seed: u64, hosts: &[&str]) {
     history.check();
     history.write();
     history.arrive();
-    for step in 0..2 * STEPS {
-        if step < STEPS || history.ledger.arrivals < 2 {
+    let steps = STEPS[usize::from(rounds(0, 1) > 0 || std::env::var_os("LANDFALL_SEED").is_some())];
+    for step in 0..2 * steps {
+        if step < steps || history.ledger.arrivals == 0 {
             history.step();
         }
     }

@@ -11,17 +11,17 @@ use super::{History, PATIENCE};
 use crate::machine::uuid;
 
 /// How often it is drawn; the phases of a VM in which it makes sense, at the site where it is typed; its words; its options.
-/// Words in capitals are filled in.
+/// Words in capitals are filled in. `abroad` fits a VM that is not at its home, at either site.
 type Verb = (usize, &'static str, &'static str, &'static [&'static str]);
 
 #[rustfmt::skip]
 const VERBS: [Verb; 24] = [
-    (8, "receiving", "site failover THERE --yes", &["--before 3s", "--force", "--except VM", "--skip-verify", "--no-wait"]),
-    (5, "sending", "site failover HERE --yes", &["--force", "--except VM", "--no-wait"]),
-    (9, "failed_over branched left sending", "site failback --yes", &["VM", "--start +6s", "--force", "--no-wait"]),
+    (8, "receiving", "site failover THERE --yes", &["--before 3s", "--force", "--overcommit", "--except VM", "--skip-verify", "--no-wait"]),
+    (5, "sending", "site failover HERE --yes", &["--overcommit", "--except VM", "--no-wait"]),
+    (9, "abroad", "site failback --yes", &["VM", "--start +6s", "--overcommit", "--no-wait"]),
     (2, "receiving", "site drill", &["--keep", "--before 3s", "--except VM", "--skip-verify", "--no-wait"]),
-    (4, "failed_over", "site cancel --yes", &[]),
-    (1, "unprotected", "site protect --yes --recovery-points 6", &["--except VM"]),
+    (4, "failed_over", "site cancel --yes", &["--wait"]),
+    (1, "unprotected", "site protect --yes --recovery-points 6", &["--except VM", "WAIT"]),
     (2, "receiving", "failover test VM WAIT", &["--point POINT", "--skip-verify"]),
     (1, "receiving", "failover test VM --stop WAIT", &[]),
     (3, "sending", "failover planned VM --yes WAIT", &[]),
@@ -67,12 +67,13 @@ impl History<'_> {
         let (_, phases, words, options) = *self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
         let (is_blind, is_advised) = (self.one_in(8), self.one_in(8));
         let vms = self.ledger.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted);
-        let places =
-            vms.flat_map(|(number, vm)| [0, 1].map(|side| (number, &vm.name, side))).filter(|place| self.up()[place.2]);
-        let fitting = places.filter_map(|(vm, name, side)| match is_advised {
-            true => Some((vm, side, advised(self.phases.due(side, name)?)?)),
-            false => (is_blind || phases.split(' ').any(|phase| phase == self.phases.of(side, name)))
-                .then_some((vm, side, words)),
+        let places = vms.flat_map(|(number, vm)| [0, 1].map(|side| (number, vm, side)));
+        let fitting = places.filter(|(_, _, side)| self.up()[*side]).filter_map(|(number, vm, side)| {
+            let fits = |phase| phase == self.phases.of(side, &vm.name) || phase == "abroad" && vm.keeper != vm.home;
+            match is_advised {
+                true => Some((number, side, advised(self.phases.due(side, &vm.name)?)?)),
+                false => (is_blind || phases.split(' ').any(fits)).then_some((number, side, words)),
+            }
         });
         let Some((vm, side, words)) = self.one_of(fitting) else { return false };
         let options = options.iter().filter(|_| !is_advised && self.one_in(4)).copied();
@@ -178,9 +179,10 @@ impl History<'_> {
                     Some(Fork { is_newest: is_newest && fork.is_newest, ..fork }).filter(|_| vm.keeper != side);
             }
             let keeps_other = line.contains(if vm.keeper == side { "--keep there" } else { "--keep here" });
-            vm.may_return |= is("site cancel") && self.phases.of(side, &vm.name) != "sending"
-                || is_named && (is("failover cancel") || keeps_other);
-            vm.may_return &= !(is("site failback") || is_named && is("failover reverse"));
+            let takes_back = is("site cancel") || is_named && (is("failover cancel") || keeps_other);
+            vm.may_return |=
+                takes_back && ["failed_over", "cancelling", ""].contains(&self.phases.of(vm.keeper, &vm.name));
+            vm.may_return &= !(is(&here) || is("site failback") || is_named && is("failover reverse"));
             if is_named && is("failover discard") {
                 self.ledger.discarding = Some((number, side));
             }

@@ -67,7 +67,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
 impl World {
     pub fn of(names: &[&str]) -> Self {
         let site = Site::of(names, Users::Root);
-        let testing: toml::Table = "interval_ms = 1500\nminute_ms = 1000".parse().unwrap();
+        let testing: toml::Table = "interval_ms = 1500\nminute_ms = 3000".parse().unwrap();
         let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
             let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
             let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(&site, host)));
