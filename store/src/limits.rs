@@ -102,3 +102,6 @@ pub const SITE_RUNS: usize = 200;
 
 /// Arrival times that are remembered of a replica beside its kept points: one an hour for two days.
 pub const ARRIVALS: usize = 48;
+
+/// Points of a VM whose arrival is remembered: more than a replica lists.
+pub const DATES: usize = 64;

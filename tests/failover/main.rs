@@ -14,6 +14,7 @@ mod evidence;
 mod fate;
 mod formats;
 mod gone;
+mod history;
 mod network;
 mod one_uuid;
 mod pinned;

@@ -14,6 +14,7 @@ pub enum Suite {
     Wire,
     Store,
     Replica,
+    Vm,
     Agent,
     Simulation,
 }
@@ -25,12 +26,14 @@ impl Suite {
             Self::Wire => "wire",
             Self::Store => "landfall_store",
             Self::Replica => "landfall_replica",
+            Self::Vm => "landfall_vm",
             Self::Agent => "landfall_agent",
             Self::Simulation => "simulation",
         }
     }
 
-    const ALL: [Self; 6] = [Self::Proto, Self::Wire, Self::Store, Self::Replica, Self::Agent, Self::Simulation];
+    const ALL: [Self; 7] =
+        [Self::Proto, Self::Wire, Self::Store, Self::Replica, Self::Vm, Self::Agent, Self::Simulation];
 }
 
 /// A built one: the program, and the folder that its tests run in.

@@ -25,6 +25,13 @@ pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
     }
 }
 
+/// The same for `vm`. The other cluster can never take a VM of which it runs a branch, and until it declines, the open
+/// hand-over bars the way home.
+pub fn wish_for(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
+    let wish = wish(vm.departure?.state)?;
+    Some(if wish == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { wish })
+}
+
 /// What the primary's cluster commits on an answer. An answer may be old: taken can become declined, never the reverse.
 pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
     match answer {

@@ -1,4 +1,4 @@
-//! Which points are kept, and which was there before a time. Both go by this site's clock: a primary can lie about its own.
+//! Which points are kept. That goes by this site's clock: a primary can lie about its own.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
@@ -31,18 +31,24 @@ pub struct Keeping {
 impl Keeping {
     /// What is due for the replica of `vm`, whose newest point is `newest`.
     pub fn arrival(self, site: &SiteState, vm: VmId, newest: &Point, now: UnixMillis) -> Option<Arrival> {
-        let kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
+        let mut kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
+        // Numbers begin lower again if the VM comes back into another folder.
+        kept.sort_by_key(|(_, at)| *at);
         if self.days == 0 {
             let drop: Vec<u64> = kept.iter().map(|(sequence, _)| *sequence).collect();
             return (!drop.is_empty()).then_some(Arrival { keep: false, drop });
         }
         let is_due = |last: Option<&(u64, UnixMillis)>, pause: u64| {
-            last.is_none_or(|(sequence, at)| newest.sequence > *sequence && now.0.abs_diff(at.0) >= pause)
+            last.is_none_or(|(sequence, at)| newest.sequence != *sequence && now.0.abs_diff(at.0) >= pause)
         };
-        if newest.state == PointState::Listed && is_due(kept.last(), self.day_ms) {
+        let is_free = site.kept(vm, newest.sequence).is_none();
+        if newest.state == PointState::Listed && is_free && is_due(kept.last(), self.day_ms) {
             return Some(Arrival { keep: true, drop: self.surplus(&kept, now).take(DROPPED_MAX).collect() });
         }
-        // A point that stays is dated within minutes, because `--before` takes no point that is not known to be older.
+        if site.dates_of(vm).is_some() {
+            return None;
+        }
+        // Below level 5 a point that stays is dated within minutes, because `--before` takes only what is known to be older.
         let pause = self.day_ms / if newest.stays { 96 } else { 24 };
         is_due(site.arrivals_of(vm).last(), pause).then_some(Arrival { keep: false, drop: Vec::new() })
     }
@@ -58,29 +64,6 @@ impl Keeping {
             goes.then_some(*sequence)
         })
     }
-}
-
-/// The newest of `points`, oldest first, that this site had before `time`; without a time, the newest.
-pub fn newest_before<'a>(
-    site: &SiteState,
-    vm: VmId,
-    points: &'a [Point],
-    time: Option<UnixMillis>,
-) -> Option<&'a Point> {
-    let dated = site.kept_of(vm).map(|(sequence, _)| sequence).chain(site.arrivals_of(vm).iter().map(|(at, _)| *at));
-    let first_dated = dated.min().unwrap_or(u64::MAX);
-    let is_before = |point: &Point, time| {
-        // Only for what was here before this site dated anything does the sender's clock count.
-        site.arrived_by(vm, point.sequence).is_some_and(|at| at <= time)
-            || (point.sequence <= first_dated && point.taken_at < time)
-    };
-    let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
-    listed.find(|point| time.is_none_or(|time| is_before(point, time)))
-}
-
-/// The instant of a point. It cannot be later than its arrival, whatever its sender says.
-pub fn instant(site: &SiteState, vm: VmId, point: &Point) -> UnixMillis {
-    site.arrived_by(vm, point.sequence).map_or(point.taken_at, |at| at.min(point.taken_at))
 }
 
 #[cfg(test)]

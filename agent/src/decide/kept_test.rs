@@ -69,16 +69,10 @@ fn a_clock_that_jumps_by_years_takes_two_points_and_only_the_setting_takes_all()
 }
 
 #[test]
-fn a_point_that_is_dated_back_is_not_taken_for_an_older_one() {
-    let mut site = SiteState::default();
-    let points = [point(DAY, DAY), point(2 * DAY, 2 * DAY), point(3 * DAY, 1), point(3 * DAY + 1, 1)];
-    let before =
-        |site: &SiteState, time| newest_before(site, VM, &points, Some(UnixMillis(time))).map(|point| point.sequence);
-    assert_eq!(before(&site, 2500), Some(3 * DAY + 1), "without kept points only the sender's clock is known");
-    offered(&mut site, 35, [DAY, 2 * DAY, 3 * DAY].into_iter(), 0);
-    assert_eq!(
-        [500, 1500, 2500, 3500].map(|time| before(&site, time)),
-        [None, Some(DAY), Some(2 * DAY), Some(3 * DAY)]
-    );
-    assert_eq!(instant(&site, VM, &point(DAY, u64::MAX)), UnixMillis(DAY));
+fn points_are_still_kept_when_their_numbers_begin_lower_again() {
+    let (mut site, keeping) = (SiteState::default(), Keeping { days: 35, day_ms: DAY });
+    offered(&mut site, 35, [DAY].into_iter(), 0);
+    let keeps =
+        |sequence| keeping.arrival(&site, VM, &point(sequence, 0), UnixMillis(2 * DAY)).is_some_and(|one| one.keep);
+    assert_eq!([keeps(3), keeps(DAY)], [true, false], "a number names one kept point");
 }

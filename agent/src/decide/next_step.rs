@@ -76,6 +76,11 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
         Phase::Leaving(departure) => advice.leaving(departure),
         Phase::FailedOver { branch, state } => advice.failed_over(branch, state),
+        Phase::Returning if state.rewinds_to(vm.id).is_some() => {
+            waiting("its disks become a recovery point; then it starts from the older one".to_owned())
+        }
+        // A failover from an older point was cancelled, and the other site has only a replica.
+        Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.bring_up(Side::Here),
         Phase::Returning => waiting(format!("its old disks here become a replica; then {peer} sends what differs")),
         Phase::Sending => advice.sending()?,
         Phase::Receiving => advice.receiving()?,

@@ -60,6 +60,7 @@ pub fn speaker(command: &Command) -> Speaker {
             SiteChange::Advance { .. } | SiteChange::Release(_) | SiteChange::End(_) => Speaker::Owner,
             SiteChange::Profile(vm, _) => Speaker::Sender(vm),
             SiteChange::Arrived { vm, .. } | SiteChange::ExcludedAgain(_, vm, ..) => Speaker::Receiver(vm),
+            SiteChange::Dated(_, member, _) => Speaker::Itself(member),
             _ => Speaker::Anyone,
         },
         Command::Probe
@@ -150,6 +151,7 @@ mod tests {
         Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived holder
         Site.Protect any     Site.Exempt any      Site.Boot any       Site.Plans any       Site.Unprotected any
         Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain holder
+        Site.Dated itself    Site.History any
     ";
 
     /// The messages of a file of golden bytes.

@@ -64,6 +64,8 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     let related = || records().filter(|vm| vm.peer() == Some(cap));
     let is_split = peer.failed_over > 0 || related().any(|vm| vm.is_home && vm.rival.is_some());
     let is_abroad = related().any(|vm| vm.lineage.is_some() && vm.is_home == vm.replica.is_some());
+    // A failback has nothing to move of these, and their branches would block it.
+    let is_back = related().any(|vm| if vm.is_home { vm.is_failed_over() } else { vm.rival.is_some() });
     let may_take_over = is_silent && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
     match state.site.active().find(|(_, run)| run.peer == *cap) {
         _ if may_take_over && peer.failed_over == 0 => step(
@@ -75,6 +77,11 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
             Need::Waiting,
             SiteAction::Status,
             format!("a {} is under way: `landfall site status`", noun(run.goal)),
+        ),
+        None if is_back => step(
+            if is_silent { Need::Waiting } else { Need::Due },
+            SiteAction::Status,
+            "protect the VMs that are home again: `landfall status` names the next step of each".to_owned(),
         ),
         None if is_split && is_silent => {
             step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back: {failback}"))

@@ -2,10 +2,22 @@
 
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::level::Since;
-use landfall_proto::model::{FailoverStep, Loss, LossIfDied, PointName, PromotionId, Right, Side};
+use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::model::{
+    Command, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right, Side,
+    SiteChange,
+};
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
 use landfall_store::state::VmRecord;
+
+/// The level that knows a [`HistoryStep`], and dates every point.
+pub const HISTORY_SINCE: Level = Level(5);
+
+/// The command that commits `step`.
+pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
+    Command::Site(Form, Box::new(SiteChange::History(Form, vm, step)))
+}
 
 /// What a step needs beside the VM's record.
 #[derive(Clone, Debug)]
@@ -45,6 +57,19 @@ pub fn no_replica(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of VM {vm}"))
         .field("vm")
         .remedy("run the command in the replica's cluster")
+}
+
+/// Why a failover to the point `wanted` does not take `vm`, which is at this site with a later content.
+pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
+    let again = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
+    let remedy = match state.vm(vm).promotion {
+        Some(promotion) if promotion.state == PromotionState::Running => {
+            format!("run `landfall failover cancel {vm} --wait`, then {again}")
+        }
+        _ => format!("{again} stops it and starts it from that time"),
+    };
+    Refusal::new(Class::Refused, "runs_from_later", "it is at this site already, with what it wrote after that time")
+        .remedy(remedy)
 }
 
 /// Whether `resolve` decides the right to run `vm`, and not between branches.

@@ -8,12 +8,13 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{Departure, DepartureState, FailoverStep, Primary};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::VmRecord;
 use tokio::time::{sleep, timeout};
 
 use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
-use crate::decide::failover::{last_content, learned, obstacles, wish};
+use crate::decide::failover::{last_content, learned, obstacles, wish_for};
 use crate::node::peers;
 use crate::node::question;
 use landfall_api::events::Happening;
@@ -170,8 +171,9 @@ impl Failover {
 
     /// Asks the other cluster to take or decline the VM, and commits what it answers.
     async fn ask(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
-        let (Some(wish), Some(point)) = (wish(departure.state), departure.state.released()) else { return Ok(()) };
         let state = self.node.state();
+        let wish = wish_for(&VmRecord { departure: Some(departure), ..state.vm(vm) });
+        let (Some(wish), Some(point)) = (wish, departure.state.released()) else { return Ok(()) };
         let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
         let (id, order) = (departure.id, departure.order);
         let answer = peers::first_answer(&self.node, peer, &question::release(vm, id, order, point, wish)).await??;

@@ -11,13 +11,16 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{FailoverStep, HandOff, Promotion, Rival, Side};
+use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
+use landfall_store::state::ONLY_FROM_AWAY;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::Failover;
+use crate::decide::verb::{HISTORY_SINCE, command_of};
+use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;
 use landfall_api::events::Happening;
@@ -94,7 +97,9 @@ impl Failover {
 
     /// Carries out here what was decided about a branch at the other cluster.
     async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
-        self.set_lock(vm, true).await?;
+        if self.node.state().is_locked(vm) {
+            self.set_lock(vm, true).await?;
+        }
         self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {
             self.stop_primary(vm).await?;
@@ -107,7 +112,12 @@ impl Failover {
         let look = rival.keep != Some(Side::Here);
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
-        match peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?? {
+        let answer = peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?;
+        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= HISTORY_SINCE {
+            // Otherwise this choice would stand for good, and bar the way home.
+            self.node.proposer.commit(command_of(vm, HistoryStep::Reopen(rival.id))).await?;
+        }
+        match answer? {
             HandOff::Declined => {
                 self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
                 let message = format!("the branch of VM {vm} at {} has ended: the VM continues here", rival.from);
@@ -117,6 +127,20 @@ impl Failover {
         }
         Ok(())
     }
+}
+
+/// Commits a step that the other site asks for, unless that site is suspect and the step would end the VM here.
+pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+    let command = match node.state().level >= HISTORY_SINCE {
+        true => command_of(vm, HistoryStep::Obey(Box::new(step))),
+        false => {
+            // The probe brings this node's state up to date: the older members cannot check this when they apply it.
+            node.proposer.commit(Command::Probe).await?;
+            node.state().check_obeyed(vm, &step)?;
+            Command::Failover { vm, step: Box::new(step) }
+        }
+    };
+    node.proposer.commit(command).await.map(drop)
 }
 
 /// Whether the branch is there and nobody has decided that it ends.

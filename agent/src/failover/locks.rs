@@ -25,7 +25,7 @@ impl Failover {
         let mut applied = self.locks.0.lock();
         applied.retain(|vm, _| state.primaries.contains(vm));
         let due: Vec<VmId> =
-            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&state.vm(**vm).is_locked())).copied().collect();
+            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&state.is_locked(**vm))).copied().collect();
         drop(applied);
         for vm in due {
             self.work(vm, |this| async move { this.reconcile_lock(vm).await });
@@ -33,10 +33,10 @@ impl Failover {
     }
 
     async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
-        if !self.node.state().vm(vm).is_locked() {
+        if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;
         }
-        let locked = self.node.state().vm(vm).is_locked();
+        let locked = self.node.state().is_locked(vm);
         self.set_lock(vm, locked).await
     }
 

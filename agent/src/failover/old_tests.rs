@@ -63,13 +63,7 @@ impl Failover {
             }
             self.end_test_vms(&state);
             clean.forget(self.node.outside.clock.now());
-            let due = state.replicas.values().filter(|replica| {
-                let vm = replica.vm.id;
-                clean.is_due(vm, state.vm(vm).test.is_some())
-            });
-            let folder = |replica: &Replica| self.replicas.folder(&replica.storage, replica.vm.id).ok();
-            let folders: Vec<(VmId, PathBuf)> =
-                due.filter_map(|replica| Some((replica.vm.id, folder(replica)?))).collect();
+            let folders = self.replicas.test_folders(&state, |vm| clean.is_due(vm, state.vm(vm).test.is_some()));
             if folders.is_empty() {
                 continue;
             }
@@ -92,7 +86,6 @@ impl Failover {
 
     fn end_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
         for (vm, tests) in found {
-            let Some(replica) = state.replicas.get(&vm).cloned() else { continue };
             let wanted = state.vm(vm).test.map(|test| test.id);
             let left: Vec<PromotionId> = tests.into_iter().filter(|left| Some(*left) != wanted).collect();
             // The VM goes first.
@@ -100,7 +93,7 @@ impl Failover {
             if left.is_empty() || self.node.vms.vms().is_none() || left.iter().any(runs) {
                 continue;
             }
-            self.work(vm, |this| async move { this.end_tests(&replica, left).await });
+            self.work(vm, |this| async move { this.end_tests(&this.replicas.history(vm).await?, left).await });
         }
     }
 

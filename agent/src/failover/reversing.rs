@@ -33,7 +33,8 @@ pub(crate) async fn ask_to_keep(
             "pair the clusters again: `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
         ))
     })?;
-    let back = Return { id: promotion.id, point: promotion.point, branch: promotion.order.is_none() };
+    let id = state.rewound_under(vm).unwrap_or(promotion.id);
+    let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
     peers::first_answer(node, peer, &question::reverse(vm, back, promotion.parent, check)).await?
 }
 

@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Failover;
+use super::divergence::obey;
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;
@@ -58,8 +59,7 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight
     if !state.is_settled_by(vm, &right) {
         return Ok(());
     }
-    let command = Command::Failover { vm, step: Box::new(FailoverStep::Learn { right }) };
-    node.proposer.commit(command).await?;
+    obey(node, vm, FailoverStep::Learn { right }).await?;
     let here = if node.state().may_run(vm) { "here" } else { "not here" };
     let message = format!("the other cluster has answered: the right to run VM {vm} is {here}");
     node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));

@@ -81,10 +81,16 @@ impl Failover {
     pub(super) fn reconcile_runs(&self, state: &Arc<State>) {
         let mut wanted = Vec::new();
         for vm in state.failovers() {
-            let Some(replica) = vm.replica.cloned() else { continue };
-            if let Some(&TestRun { id, point, .. }) = vm.test.filter(|test| test.node == self.node.me) {
+            let test = vm.test.filter(|test| test.node == self.node.me);
+            let Some(replica) = self.replicas.known_history(state, vm.id) else {
+                if let Some(vm) = test.map(|_| vm.id) {
+                    self.work(vm, |this| async move { this.replicas.history(vm).await.map(drop) });
+                }
+                continue;
+            };
+            if let Some(&TestRun { id, point, .. }) = test {
                 wanted.push(Wanted {
-                    replica: state.replica_as_of(&replica, point.sequence),
+                    replica: state.replica_of_point(&replica, point),
                     id,
                     point,
                     test: true,
@@ -96,7 +102,7 @@ impl Failover {
             let (id, point, verifies) = (promotion.id, promotion.point, promotion.kind == FailoverKind::Unplanned);
             let completed =
                 promotion.state == PromotionState::Completed && !self.replicas.is_verifying(vm.id, point.sequence);
-            let replica = state.replica_as_of(&replica, point.sequence);
+            let replica = state.replica_of_point(&replica, point);
             let run = Wanted { replica, id, point, test: false, completed, verifies };
             if promotion.state.is_over() {
                 let keep = promotion.state == PromotionState::Abandoning;

@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::message::site::JobRequest;
-use landfall_proto::model::{Goal, PromotionId, SiteRun};
+use landfall_proto::model::{Found, Goal, PromotionId, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable;
 use landfall_store::State;
@@ -19,6 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::decide::former::stand_in;
 use crate::decide::network::planned;
 use crate::decide::switch::{Adapter, Out, Switch};
 use crate::node::blocking::blocking;
@@ -60,7 +61,10 @@ impl Network {
 /// Every adapter of the run's VMs, with its failover addresses and those that it has at its own site.
 fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
     let mut all = Vec::new();
-    for replica in run.taking_part().filter_map(|row| state.replicas.get(&row.vm)) {
+    // Of a VM that has moved here only the adapters and the other site count.
+    let former = |vm| stand_in(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
+    for row in run.taking_part() {
+        let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| former(row.vm)) else { continue };
         let seen = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
         for adapter in planned(state, replica).iter().map(|plan| plan.brought_up()) {
             let mac = adapter.mac.to_ascii_lowercase();

@@ -34,6 +34,12 @@ pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAns
         JobRequest::Files(asked) => JobAnswer::Files(files(parts, asked).await?),
         JobRequest::Choose(vm) => JobAnswer::Chosen(parts.replicas.choose_newest(vm).await?),
         JobRequest::OldImages(_, vm, disks) => JobAnswer::Notes(Form, parts.failover.plan_homecoming(vm, disks).await?),
+        JobRequest::SeenBy(_, vm, time) => JobAnswer::Chosen(parts.replicas.seen_by(vm, time)?),
+        JobRequest::Former(_, vm) => {
+            let (storage, points) = parts.replicas.former_points(vm).await?;
+            JobAnswer::Former(Form, storage, points)
+        }
+        JobRequest::Branches(_, vm) => JobAnswer::Branches(Form, parts.replicas.branches_of(vm).await?),
         _ => return Err(unknown_request()),
     }))
 }
@@ -46,10 +52,9 @@ async fn files(
     if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
         return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
     }
-    let state = parts.node.state();
-    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let _reading = parts.replicas.read(vm);
-    let pinned = parts.replicas.store(replica).await?.lock().await.pin(Some(point))?;
+    let replica = parts.replicas.history(vm).await?;
+    let pinned = parts.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
     let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
     let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
     parts.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
@@ -96,6 +101,10 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
             let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
             is_new.then(|| SiteChange::Unprotected(from.clone(), names))
         }
+        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() == Some(from) => {
+            state.refuse_suspect_choice(vm).map(|()| None)?
+        }
+        SiteRequest::Obeys(..) => None,
         _ => return Err(unknown_request()),
     };
     match change {

@@ -18,7 +18,7 @@ use super::starting::{self, Selection};
 use super::{RUNS_SINCE, ask_peer, commit, minutes, moving, overview};
 use crate::decide::job::repeating::{self, Asked};
 use crate::decide::run_view::{self, exact, noun};
-use crate::decide::{kept, site};
+use crate::decide::site;
 use crate::node::levels::known_everywhere;
 use crate::node::{Node, question};
 use crate::vms::parts::Parts;
@@ -223,18 +223,20 @@ async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal>
 
 /// Why `--before` cannot hold: a VM is failed over already, from a later point.
 async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option<Refusal> {
-    let before = run.options.before?;
+    let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
     for vm in run.taking_part().map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let points = starting::points(parts, state, replica).await.unwrap_or_default();
-        let wanted = kept::newest_before(&state.site, vm.id, &points, Some(before));
+        let wanted = starting::point_of(parts, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message =
                 format!("{name} already runs here from point {point}, which is not from before {}", Utc(before));
             let remedy = match promotion.state {
                 PromotionState::Running => format!("take that back first: {}", repeating::cancel_command(state, vm.id)),
-                _ => format!("`landfall failover status {}` shows how it stands; --except leaves it out", vm.id),
+                _ => format!(
+                    "`landfall failover unplanned {} --point N --force` goes back; --except leaves it out",
+                    vm.id
+                ),
             };
             return Some(Refusal::new(Class::Refused, "failed_over", message).field("before").remedy(remedy));
         }

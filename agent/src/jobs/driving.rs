@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{ask_node, ask_peer, commit, starting};
 use crate::decide::job::{Job, Order, Other, last_step, node_of};
-use crate::decide::{kept, run_view};
+use crate::decide::{dating, run_view};
 use crate::node::{question, sight};
 use crate::vms::actions::{failover, proofs, resolving};
 use crate::vms::parts::Parts;
@@ -232,24 +232,21 @@ impl Driver<'_> {
         row: &RunVm,
     ) -> Result<(Progress, Option<FailoverStep>), Refusal> {
         let (node, vm, is_drill) = (&self.parts.node, row.vm, run.goal == Goal::Drill);
-        let replica = state.replicas.get(&vm).ok_or_else(|| crate::decide::verb::no_replica(vm))?;
+        let replica =
+            starting::source(self.parts, state, vm).await.ok_or_else(|| crate::decide::verb::no_replica(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
         let chosen = failover::choose_newest(self.parts, vm, action, run.options.force).await;
-        let mut points = starting::points(self.parts, state, replica).await?;
-        points.retain(|point| chosen.is_none_or(|chosen| point.sequence <= chosen));
+        let point = starting::point_of(self.parts, state, &replica, run.options.before, chosen).await?;
         // One that has arrived between the plan and its commit loses less. An older one is never taken.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
         let point =
-            kept::newest_before(&state.site, vm, &points, run.options.before).filter(|point| point.sequence >= planned);
-        let point = point.ok_or_else(|| starting::no_point(run.options.before))?;
+            point.filter(|point| point.sequence >= planned).ok_or_else(|| starting::no_point(run.options.before))?;
         let skip_verify = is_drill || run.options.skip_verify;
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, ..action.into() };
         let step = failover::step_of_run(self.parts, vm, &request).await?;
-        let holder = node.state().replicas.get(&vm).map(|replica| name(state, replica.holder));
-        let (taken_at, starting) = (
-            Some(kept::instant(&state.site, vm, point)),
-            row.progress.at(RunStep::Starting, node.outside.clock.wall()),
-        );
+        let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
+        let (taken_at, starting) =
+            (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
         Ok((Progress { node: holder, taken_at, ..starting }, Some(step)))
     }
 

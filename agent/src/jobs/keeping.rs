@@ -3,16 +3,46 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::model::{PointName, Replica, SiteChange};
+use landfall_proto::level::Form;
+use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 
 use super::commit;
+use crate::decide::dating;
 use crate::decide::kept::Keeping;
+use crate::decide::verb::HISTORY_SINCE;
+use crate::node::answers::fits;
 use crate::vms::parts::Parts;
 
 /// How often the newest points are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Never ends.
+/// How often a node commits dates at most, however many replicas it holds.
+const DATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Commits when the points of this node's replicas have arrived. Never ends.
+pub(super) async fn date(parts: &Parts) {
+    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(DATE_INTERVAL));
+    loop {
+        rhythm.tick().await;
+        let (state, now) = (node.state(), node.outside.clock.wall());
+        let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
+        let due = |replica: &Replica| {
+            let seen = parts.replicas.sightings.of(replica.vm.id);
+            dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
+        };
+        let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
+        while !datings.is_empty() {
+            let rest = datings.split_off(fits(&datings).max(1));
+            if let Err(refusal) = commit(node, SiteChange::Dated(Form, node.me, datings)).await {
+                tracing::debug!(%refusal, "the dates of points are not committed yet");
+                break;
+            }
+            datings = rest;
+        }
+    }
+}
+
+/// Commits which points are kept. Never ends.
 pub(super) async fn keep(parts: &Parts) {
     let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
     loop {

@@ -43,6 +43,7 @@ pub async fn run(parts: Parts) {
         Box::pin(plans::share(&parts)),
         Box::pin(protecting::protect_new_vms(&parts)),
         Box::pin(keeping::keep(&parts)),
+        Box::pin(keeping::date(&parts)),
         Box::pin(history::record(&parts)),
     );
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::{Form, Level};
@@ -242,20 +241,7 @@ pub(super) async fn called_home(parts: &Parts, home: &Fqdn, theirs: &SiteRun, ch
             blockers: Vec::new(),
         });
     }
-    let still_counts = |run: &SiteRun, row: &RunVm| {
-        let vm = state.vm(row.vm);
-        let under = vm.promotion.map(|promotion| promotion.id).or(vm.primary.and(vm.lineage));
-        (run.options.force || run.options.before.is_some()) && under.is_some() && under == row.progress.failover
-    };
-    let mut failovers = state.site.runs_with(home).map(|(_, run)| run).filter(|run| run.goal == Goal::Failover);
-    if let Some(run) = failovers.find(|run| run.vms.iter().any(|row| still_counts(run, row))) {
-        let message = format!(
-            "the failover of {} was given --before or --force, so {home} may be compromised",
-            Utc(run.begun_at)
-        );
-        let remedy = format!("run `landfall site failback` at {}", state.cap().unwrap_or(home));
-        return Err(Refusal::new(Class::Refused, "only_from_away", message).remedy(remedy));
-    }
+    related(&state, home).iter().try_for_each(|vm| state.refuse_suspect(vm.id, "site failback"))?;
     let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
     let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };

@@ -6,20 +6,23 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
-use landfall_proto::message::site::RunPlan;
+use landfall_proto::message::site::{JobAnswer, JobRequest, RunPlan};
 use landfall_proto::model::{Goal, PointName, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::Instant;
 
-use super::ask_peer;
+use super::{ask_node, ask_peer};
 use crate::decide::job::repeating::{EXCEPTED, NO_MEMORY};
-use crate::decide::{capacity, kept};
+use crate::decide::verb::runs_from_later;
+use crate::decide::{capacity, dating};
 use crate::node::{heard, question, sight};
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
+use crate::vms::status::history;
 
 /// How long the VMs' own site may take to answer.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -55,24 +58,68 @@ pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
 }
 
 /// The points of a replica, from its other copy if its holder does not answer.
-pub(super) async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+    if !state.replicas.contains(&replica.vm.id) {
+        let mut found = history::former(parts, replica.vm.id).await.into_iter();
+        return Ok(found
+            .find(|(former, _)| former.holder == replica.holder)
+            .map(|(_, points)| points)
+            .unwrap_or_default());
+    }
     match release::holder_of(parts, state, replica).await {
         Ok(holder) => Ok(holder.points),
         Err(silent) => copies(parts, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
     }
 }
 
-/// Fills in the VMs of `run`.
+/// The newest point of `replica` that was here by `before`, and whose number is at most `up_to`.
+pub(super) async fn point_of(
+    parts: &Parts,
+    state: &State,
+    replica: &Replica,
+    before: Option<UnixMillis>,
+    up_to: Option<u64>,
+) -> Result<Option<Point>, Refusal> {
+    let (vm, mut points) = (replica.vm.id, points(parts, state, replica).await?);
+    points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
+    let seen = async {
+        match ask_node(parts, replica.holder, JobRequest::SeenBy(Form, vm, before?), DEADLINE).await {
+            Ok(JobAnswer::Chosen(sequence)) => Some(sequence),
+            _ => None,
+        }
+    };
+    Ok(dating::newest_before(state, vm, &points, before, seen.await).cloned())
+}
+
+/// Where the points of `vm` lie: its replica, or else the first former one.
+pub(super) async fn source(parts: &Parts, state: &State, vm: VmId) -> Option<Replica> {
+    match state.replicas.get(&vm) {
+        Some(replica) if state.has_vm_itself(vm) => {
+            Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
+        }
+        Some(replica) => Some(replica.clone()),
+        None => history::former(parts, vm).await.into_iter().next().map(|(former, _)| former),
+    }
+}
+
+/// Fills in the VMs of `run`. With `--before` these include the other site's VMs that have moved here.
 pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, overcommit: bool) -> RunPlan {
     let state = parts.node.state();
-    let replicas = capacity::in_order(&state, &run.peer);
+    let has_moved =
+        |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
+    let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
+    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(parts, &state, *vm));
+    let mut replicas: Vec<Replica> = join_all(sources.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let rows = join_all(replicas.iter().map(|replica| row(parts, &state, &run, replica, selection))).await;
     let mut plan =
         RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
         ask_own_site(parts, &state, &mut plan).await;
     }
-    give_nodes(parts, &state, &mut plan, overcommit);
+    // A VM that is here already stays where it is, and only a drill needs memory for it once more.
+    replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
+    give_nodes_of(parts, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let none =
@@ -90,10 +137,12 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
-        (Some(_), _) if run.goal == Goal::Drill => {
-            leave_out(&mut row, refused("failed_over", "it is failed over".to_owned()))
+        (Some(_), _) if run.goal == Goal::Drill && before.is_none() => {
+            let why = refused("failed_over", "it is failed over".to_owned());
+            leave_out(&mut row, why.remedy("--before drills one of its older points"));
         }
-        (Some(promotion), _) => {
+        (Some(promotion), _) if run.goal == Goal::Failover => {
+            row.progress.point = Some(promotion.point);
             row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
         }
         (_, Some(at)) if before.is_none() => {
@@ -102,14 +151,14 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
         }
         _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
         // Without an answer it waits for its node.
-        _ => match points(parts, state, replica)
-            .await
-            .as_deref()
-            .map(|points| kept::newest_before(&state.site, vm.id, points, before))
-        {
-            Ok(Some(point)) => choose(parts, state, &mut row, point),
+        _ => match point_of(parts, state, replica, before, None).await {
+            Ok(Some(point)) if run.goal == Goal::Failover && vm.primary.is_some() => {
+                row.progress.step = RunStep::Failed;
+                row.progress.fault = Some(runs_from_later(state, vm.id, point.sequence));
+            }
+            Ok(Some(point)) => choose(parts, state, &mut row, &point),
             Ok(None) => leave_out(&mut row, no_point(before)),
-            Err(silent) => row.progress.obstacle = Some(((*silent).clone(), run.begun_at)),
+            Err(silent) => row.progress.obstacle = Some((silent, run.begun_at)),
         },
     }
     row
@@ -117,7 +166,7 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
 
 /// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
 fn choose(parts: &Parts, state: &State, row: &mut RunVm, point: &Point) {
-    let taken_at = kept::instant(&state.site, row.vm, point);
+    let taken_at = dating::instant(state, row.vm, point);
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= parts.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
@@ -172,8 +221,18 @@ async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
 
 /// Gives each VM that has a replica here its node. One that fits nowhere fails, unless memory is to be overcommitted.
 pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan, overcommit: bool) {
+    give_nodes_of(parts, state, plan, overcommit, |vm| state.replicas.get(&vm));
+}
+
+fn give_nodes_of<'a>(
+    parts: &Parts,
+    state: &'a State,
+    plan: &mut RunPlan,
+    overcommit: bool,
+    replica: impl Fn(VmId) -> Option<&'a Replica>,
+) {
     let offers = sight::offers(&parts.node);
-    let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).collect();
+    let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
     let fit = capacity::fit(state, replicas, &offers);
     for row in &mut plan.run.vms {

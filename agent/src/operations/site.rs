@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use landfall_api::shapes::branch::BranchStatus;
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
@@ -28,6 +29,7 @@ use crate::node::answers::mismatched;
 use crate::vms::actions::points::with_point;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, resolve};
+use crate::vms::status::history;
 
 /// How long another node may take for a question.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -176,6 +178,11 @@ impl SiteOperations for Agent {
             .into_iter()
             .map(|one| HistorySample { at: one.at.into(), lag_seconds: one.lag_seconds, bytes: one.bytes })
             .collect())
+    }
+
+    async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
+        let parts = self.control()?;
+        Ok(history::branches(&parts, resolve(&parts.node, &vm).await?).await)
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{UnixMillis, VmId, VmName};
+use crate::id::{StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
+use crate::message::point::Point;
 use crate::model::{Boot, DiskSpec, PromotionId, Proven, SiteRun, VmPlan};
 use crate::refusal::Refusal;
 
@@ -39,6 +40,8 @@ pub enum SiteRequest {
     Cancel(PromotionId),
     /// What would you do if the VMs of this run moved to you? Those that are not replicated now have these disks.
     Rehearse(Form<5>, Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
+    /// Would you drop your branch of this VM if we kept ours?
+    Obeys(Form<5>, VmId),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -90,6 +93,25 @@ pub enum JobRequest {
     Choose(VmId),
     /// What would become of the images that this VM has left with you, if it came home with these disks?
     OldImages(Form<5>, VmId, Vec<DiskSpec>),
+    /// Which points do you have of this VM, of which the cluster keeps no replica any more?
+    Former(Form<5>, VmId),
+    /// Which branches of this VM do you keep?
+    Branches(Form<5>, VmId),
+    /// Which is the newest point of this replica that you have seen by this time?
+    SeenBy(Form<5>, VmId, UnixMillis),
+}
+
+/// A branch that a node keeps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptBranch {
+    /// Its identity.
+    pub id: PromotionId,
+    /// The point that its images are based on, if they are.
+    pub point: Option<u64>,
+    /// Its images.
+    pub files: Vec<String>,
+    /// When it is removed; `None` if only an operator does that.
+    pub expires_at: Option<UnixMillis>,
 }
 
 /// Which file of a guest is wanted.
@@ -178,8 +200,12 @@ pub enum JobAnswer {
     Guest(GuestSigns),
     /// To Files.
     Files(FoundFiles),
-    /// To Choose: the point's number.
+    /// To Choose and SeenBy: the point's number.
     Chosen(u64),
     /// To OldImages: a sentence each.
     Notes(Form<5>, Vec<String>),
+    /// To Former: where the points lie, and the points, oldest first.
+    Former(Form<5>, StorageName, Vec<Point>),
+    /// To Branches.
+    Branches(Form<5>, Vec<KeptBranch>),
 }

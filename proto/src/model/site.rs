@@ -3,9 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::plan::shorten;
-use crate::id::{DiskTarget, Epoch, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::Form;
-use crate::model::{Boot, FailoverStep, PointName, Profile, PromotionId, Protection, Proven, VmPlan};
+use crate::model::{
+    Boot, Dating, FailoverStep, HistoryStep, PointName, Profile, PromotionId, Protection, Proven, VmPlan,
+};
 use crate::refusal::Refusal;
 
 /// What a run is for.
@@ -284,4 +286,8 @@ pub enum SiteChange {
     },
     /// By this failover a VM has come home to these excluded disks. They stay excluded, whatever stood in for them.
     ExcludedAgain(Form<5>, VmId, PromotionId, Vec<DiskTarget>),
+    /// This node dates points of the replicas that it holds.
+    Dated(Form<5>, MemberId, Vec<Dating>),
+    /// A step of one VM.
+    History(Form<5>, VmId, HistoryStep),
 }

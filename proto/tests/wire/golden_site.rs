@@ -1,14 +1,15 @@
 //! Golden bytes of what concerns a site as a whole.
 
-use landfall_proto::id::UnixMillis;
+use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::{
-    FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest,
+    FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, KeptBranch, RunPlan, Sample, Signs, SiteAnswer,
+    SiteRequest,
 };
 use landfall_proto::model::{
-    Attachment, Boot, Command, DiskSpec, FailoverStep, Frequency, Goal, Profile, Progress, Protection, Proven,
-    RunOptions, RunStep, RunVm, SiteChange, SiteRun, VmPlan,
+    Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, HistoryStep, Loss, Profile, Progress,
+    Protection, Proven, Rewind, RunOptions, RunStep, RunVm, SiteChange, SiteRun, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
@@ -69,6 +70,7 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
+    let dating = Dating { vm: vm(), epoch: epoch(3), add: vec![(point_name(), UnixMillis(32))], drop: vec![4] };
     vec![
         SiteChange::Protect(Some(Protection { to: cap(), frequency: Frequency::FiveSeconds, recovery_points: 12 })),
         SiteChange::Exempt(vm()),
@@ -85,10 +87,25 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Findings(1, run().findings.unwrap()),
         SiteChange::Arrived { vm: vm(), epoch: epoch(3), point: point_name(), keep: true, drop: vec![4] },
         SiteChange::ExcludedAgain(Form, vm(), promotion_id(), vec!["vdb".parse().unwrap()]),
+        SiteChange::Dated(Form, MemberId::from_number(3), vec![dating]),
+        SiteChange::History(Form, vm(), HistoryStep::Reopen(promotion_id())),
     ]
 }
 
-fn site_requests() -> [SiteRequest; 9] {
+fn history_steps() -> [HistoryStep; 5] {
+    let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
+    let (storage, trust_group) = ("default".parse().unwrap(), "T".parse().unwrap());
+    let loss = Loss { millis: 7, bytes: 4096 };
+    [
+        HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
+        HistoryStep::Obey(Box::new(FailoverStep::Abandon { id, decided_there: true })),
+        HistoryStep::Reopen(id),
+        HistoryStep::Test { id, point, node },
+        HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })),
+    ]
+}
+
+fn site_requests() -> [SiteRequest; 10] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -99,6 +116,7 @@ fn site_requests() -> [SiteRequest; 9] {
         SiteRequest::Failback { run: Box::new(run()), check: false },
         SiteRequest::Cancel(promotion_id()),
         SiteRequest::Rehearse(Form, Box::new(run()), vec![(vm(), disks())]),
+        SiteRequest::Obeys(Form, vm()),
     ]
 }
 
@@ -110,7 +128,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 8] {
+fn job_requests() -> [JobRequest; 11] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         JobRequest::Signs(vec![vm()]),
@@ -121,10 +139,13 @@ fn job_requests() -> [JobRequest; 8] {
         JobRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
         JobRequest::Choose(vm()),
         JobRequest::OldImages(Form, vm(), disks()),
+        JobRequest::Former(Form, vm()),
+        JobRequest::Branches(Form, vm()),
+        JobRequest::SeenBy(Form, vm(), UnixMillis(34)),
     ]
 }
 
-fn job_answers() -> [JobAnswer; 7] {
+fn job_answers() -> [JobAnswer; 9] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -135,6 +156,8 @@ fn job_answers() -> [JobAnswer; 7] {
         branch: Some(promotion_id()),
         guest: GuestSigns::Silent("port 80".into()),
     };
+    let files = vec!["/srv/vda.qcow2".into()];
+    let branch = KeptBranch { id: promotion_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
     [
         JobAnswer::Signs(vec![signs]),
         JobAnswer::Bytes(vec![0x89, b'P']),
@@ -143,6 +166,8 @@ fn job_answers() -> [JobAnswer; 7] {
         JobAnswer::Files(FoundFiles { lines: vec!["fstab".into()], left_out: 2, written: Some(("/srv/a".into(), 9)) }),
         JobAnswer::Chosen(5),
         JobAnswer::Notes(Form, vec!["its disks return".into()]),
+        JobAnswer::Former(Form, "default".parse().unwrap(), Vec::new()),
+        JobAnswer::Branches(Form, vec![branch]),
     ]
 }
 
@@ -167,6 +192,7 @@ fn sites_and_their_runs() {
         Stopped, Stopping, Waiting, Writing,
     };
     check_all("site_change", &changes());
+    check_all("history_step", &history_steps());
     check_all("site_request", &site_requests());
     check_all("site_answer", &site_answers());
     check_all("job_request", &job_requests());

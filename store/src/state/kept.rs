@@ -1,7 +1,7 @@
 //! Kept points: the history of a replica that its primary cannot shorten, dated by this site's clock.
 
-use landfall_proto::id::{Epoch, UnixMillis, VmId};
-use landfall_proto::model::{KeptPoint, PointName, Replica};
+use landfall_proto::id::{Epoch, MemberId, UnixMillis, VmId};
+use landfall_proto::model::{Dating, KeptPoint, PointName, Replica};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, SiteState, State};
@@ -16,6 +16,16 @@ impl SiteState {
     /// A point, if it is kept.
     pub fn kept(&self, vm: VmId, sequence: u64) -> Option<&KeptPoint> {
         self.kept.get(&(vm, sequence))
+    }
+
+    /// The same if it has this content. A number is used again where a replica begins in another folder.
+    pub fn kept_as(&self, vm: VmId, point: PointName) -> Option<&KeptPoint> {
+        self.kept(vm, point.sequence).filter(|kept| kept.root == point.root)
+    }
+
+    /// When each point of a VM has arrived here; `None` until its holder has dated the first one.
+    pub fn dates_of(&self, vm: VmId) -> Option<&[(PointName, UnixMillis)]> {
+        self.dates.get(&vm).map(Vec::as_slice)
     }
 
     /// Which point was the newest of a replica at some times of this site's clock, oldest first.
@@ -48,6 +58,27 @@ impl State {
     pub fn replica_as_of(&self, replica: &Replica, sequence: u64) -> Replica {
         let vm = self.site.kept(replica.vm.id, sequence).map_or(&replica.vm, |point| &point.vm);
         Replica { vm: vm.clone(), ..replica.clone() }
+    }
+
+    /// The same if the kept point of that number has this content.
+    pub fn replica_of_point(&self, replica: &Replica, point: PointName) -> Replica {
+        let is_kept = self.site.kept_as(replica.vm.id, point).is_some();
+        if is_kept { self.replica_as_of(replica, point.sequence) } else { replica.clone() }
+    }
+
+    /// A point keeps its first date. What a former holder says is passed over, so that it does not hold up the others.
+    pub(super) fn date(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
+        if !self.replicas.get(vm).is_some_and(|replica| replica.holder == holder && replica.epoch == *epoch) {
+            return;
+        }
+        let mut dates = self.site.dates_of(*vm).unwrap_or_default().to_vec();
+        dates.retain(|(point, _)| !drop.contains(&point.sequence));
+        for (point, at) in add {
+            if dates.len() < limits::DATES && dates.iter().all(|(known, _)| known != point) {
+                dates.push((*point, *at));
+            }
+        }
+        self.site.dates.put(*vm, dates);
     }
 
     pub(super) fn record_arrival(

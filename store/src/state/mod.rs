@@ -9,6 +9,7 @@ mod authorization;
 mod ca;
 mod cluster;
 mod farewell;
+mod history;
 mod holder;
 mod kept;
 mod mark;
@@ -27,6 +28,7 @@ mod run;
 mod session;
 mod setting;
 mod site;
+mod suspect;
 mod table;
 mod ticket;
 mod vm;
@@ -57,10 +59,11 @@ pub use record::{Phase, VmRecord};
 pub use recovery::{GivenUp, Survivor};
 use replica::PlaceRequest;
 pub use reversal::keep_what_runs_at;
-pub use run::Start;
+pub use run::{Start, departure_in};
 pub use session::Session;
 pub use setting::{SettingsChange, SettingsState};
 pub use site::SiteState;
+pub use suspect::ONLY_FROM_AWAY;
 pub use table::Table;
 
 /// Who holds the CAP.

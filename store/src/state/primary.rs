@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, SenderEpoch, UnixMillis, VmId};
-use landfall_proto::level::Since;
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, Bandwidth, Frequency, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -129,11 +129,16 @@ impl State {
         // Where no node here has the VM, none will ever release it or give it up: what was under way ends with its record.
         if !gone {
             self.refuse_departing(vm)?;
-            if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded) {
+            if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
+                && !(self.level >= Level(5) && self.overrules(vm))
+            {
                 self.refuse_branched(vm)?;
             }
         }
         self.departures.take(&vm);
+        if self.level >= Level(5) {
+            self.tests.take(&vm);
+        }
         if let Some(primary) = self.primaries.take(&vm) {
             self.remember_farewell(entry, &primary);
             if self.site.protection.is_some() {

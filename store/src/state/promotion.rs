@@ -54,7 +54,7 @@ impl State {
             FailoverStep::Start { id } => self.may_start(vm, *id),
             FailoverStep::Complete { id } => self.complete(vm, *id),
             FailoverStep::Withdraw { id } => self.withdraw(vm, *id),
-            FailoverStep::Withdrawn { id } => self.withdrawn(vm, *id),
+            FailoverStep::Withdrawn { id } => self.withdrawn(entry, vm, *id),
             FailoverStep::Depart { id } => self.depart(entry, vm, *id),
             FailoverStep::Release { id, point } => self.release(vm, *id, *point),
             FailoverStep::Recall { id } => self.recall(vm, *id),
@@ -70,7 +70,7 @@ impl State {
             FailoverStep::Reverse { id } => self.reverse(vm, *id),
             FailoverStep::Reversed { id } => self.reversed(entry, vm, *id),
             FailoverStep::Return { back, parent, from } => self.return_home(entry, vm, from, *back, *parent),
-            FailoverStep::Returned { id } => self.returned(vm, *id),
+            FailoverStep::Returned { id } => self.returned(entry, vm, *id),
             FailoverStep::Branch(rival) => self.learn_rival(entry, vm, rival),
             FailoverStep::Resolve { id, keep } => self.resolve(vm, *id, *keep),
             FailoverStep::Yielded { id } => self.yielded(vm, *id),
@@ -105,10 +105,11 @@ impl State {
 
     /// Refuses what must not happen to a replica that is failed over.
     pub(super) fn refuse_promoted(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.promotions.get(&vm) {
+        let rewinding = self.rewinds_to(vm).and(self.replicas.get(&vm)).map(|replica| replica.holder);
+        match self.promotions.get(&vm).map(|promotion| promotion.holder).or(rewinding) {
             None => Ok(()),
-            Some(promotion) => {
-                let node = self.node_name(promotion.holder);
+            Some(holder) => {
+                let node = self.node_name(holder);
                 let message = format!("VM {vm} is failed over to {node}, so its replica cannot be changed");
                 Err(Refusal::new(Class::Refused, Code::FailedOver.word(), message).field("vm").remedy(KEEP_OR_CANCEL))
             }
@@ -156,20 +157,21 @@ impl State {
         }
         let node = self.failable(vm, epoch)?.holder;
         self.refuse_promoted(vm)?;
-        if self.tests.contains(&vm) {
-            return Err(Refusal::new(
-                Class::Refused,
-                "test_running",
-                format!("a test failover of VM {vm} is already running"),
-            )
-            .field("vm")
-            .remedy("end it first: `landfall failover test VM --stop`"));
-        }
+        self.refuse_tested(vm)?;
         self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.tested_at = Some(entry.at);
         }
         Ok(Outcome::Done)
+    }
+
+    pub(super) fn refuse_tested(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.tests.contains(&vm) {
+            return Ok(());
+        }
+        Err(Refusal::new(Class::Refused, "test_running", format!("a test failover of VM {vm} is already running"))
+            .field("vm")
+            .remedy("end it first: `landfall failover test VM --stop`"))
     }
 
     fn end_test(&mut self, vm: VmId, id: PromotionId) -> Answer {
@@ -186,6 +188,11 @@ impl State {
         self.refuse_promoted(vm)?;
         let holder = self.failable(vm, epoch)?.holder;
         let NewPromotion { id, kind, point, order, loss } = new;
+        if order.is_some() {
+            self.site.rewinds.take(&vm);
+        }
+        // The right to run a VM that was rewound has never left this site.
+        let order = order.or(self.rewound_under(vm).map(|_| entry.position));
         let (parent, state) = (self.lineage(vm), PromotionState::Running);
         let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
         self.promotions.put(vm, promotion);
@@ -257,7 +264,7 @@ impl State {
         }
     }
 
-    fn withdrawn(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn withdrawn(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| promotion.id == id) else {
             return Ok(Outcome::Done);
         };
@@ -266,6 +273,7 @@ impl State {
             return Err(Refusal::new(Class::Refused, "not_withdrawing", message).field("vm"));
         }
         self.forget_promotion(vm);
+        self.resume_rewind(entry, vm);
         Ok(Outcome::Done)
     }
 
@@ -273,6 +281,7 @@ impl State {
     fn give_up(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
             self.forget_promotion(vm);
+            self.drop_rewind(vm);
         }
         Ok(Outcome::Done)
     }

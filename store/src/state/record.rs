@@ -122,7 +122,7 @@ impl<'a> VmRecord<'a> {
         self.departure.is_some() || self.rival.is_some()
     }
 
-    /// Whether no node may start its primary.
+    /// Whether its rows bar the start of its primary. [`State::is_locked`] knows the one exception.
     pub fn is_locked(&self) -> bool {
         self.is_leaving_or_branched() || self.is_right_unknown()
     }

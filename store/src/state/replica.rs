@@ -222,6 +222,7 @@ impl State {
             self.set_lineage(request.vm.id, request.lineage);
         }
         self.site.ended.take(&request.vm.id);
+        self.site.rewinds.take(&request.vm.id);
         self.reconcile_stop(request.vm.id);
         let replica = self.require_replica(request.vm.id)?.clone();
         Ok(Outcome::Placed { replica: Box::new(replica), created: holder.is_some() })

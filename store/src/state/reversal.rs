@@ -137,7 +137,8 @@ impl State {
         self.replicas.take(&vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
-        self.lineages.put(vm, id);
+        let lineage = self.end_rewind(vm, id);
+        self.lineages.put(vm, lineage);
         self.reconcile_stops();
         Ok(Outcome::Done)
     }
@@ -271,7 +272,7 @@ impl State {
     }
 
     /// P: the holder has made a point of the disks that the VM had here.
-    pub(super) fn returned(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn returned(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.returns.get(&vm).is_none_or(|back| back.id != id) {
             return Ok(Outcome::Done);
         }
@@ -280,6 +281,7 @@ impl State {
             replica.acknowledged = true;
             replica.in_sync.insert(replica.holder);
         }
+        self.resume_rewind(entry, vm);
         Ok(Outcome::Done)
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, RunStep, RunVm, SiteRun,
 };
@@ -58,6 +59,11 @@ impl SiteState {
     }
 }
 
+/// The departure by which `run` hands `vm` over. Both halves know it.
+pub fn departure_in(run: &SiteRun, vm: VmId) -> PromotionId {
+    PromotionId(run.token.0 ^ vm.0.as_u128())
+}
+
 fn refused(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
@@ -73,8 +79,16 @@ impl State {
         match self.site.run_of(vm).filter(|(run, _)| is_planned && run.arrives && run.goal.has_two_halves()) {
             Some((_, row)) if row.progress.stays_off => Start::Never,
             Some((_, row)) if row.progress.step < RunStep::Starting => Start::Later,
+            None if self.was_off(vm) => Start::Never,
             _ => Start::Now,
         }
+    }
+
+    /// Whether `vm` was off when a run handed it over. That may arrive after this site's half has ended.
+    fn was_off(&self, vm: VmId) -> bool {
+        let Some(promotion) = self.promotions.get(&vm) else { return false };
+        let mut runs = self.site.runs.values().filter(|run| departure_in(run, vm) == promotion.id);
+        runs.any(|run| run.row(vm).is_some_and(|row| row.progress.stays_off))
     }
 
     /// A step that is not a run's. A VM that a run is to move cannot leave alone.
@@ -97,7 +111,10 @@ impl State {
         if gives_way {
             return Ok(());
         }
-        let remedy = "`landfall site status` shows how far it is; `landfall site cancel` takes it back";
+        let remedy = match self.refuse_released(other) {
+            Ok(()) => "`landfall site status` shows how far it is; `landfall site cancel` takes it back",
+            Err(_) => "repeat this once it has ended; `landfall site status` shows how far it is",
+        };
         Err(refused("site_run", format!("site run {number} with {peer} has not ended"), remedy))
     }
 
@@ -125,8 +142,10 @@ impl State {
         };
         let has_many = self.site.runs_with(&run.peer).count() > limits::SITE_RUNS / 4;
         if let Some(oldest) = ended(has_many.then_some(&run.peer)).filter(|_| self.site.runs.len() >= limits::SITE_RUNS)
+            && let Some(gone) = self.site.runs.take(&oldest)
+            && self.level >= Level(5)
         {
-            self.site.runs.take(&oldest);
+            self.retain_recovered(&gone);
         }
         self.site.runs.put(number, run);
         Ok(())
@@ -146,8 +165,13 @@ impl State {
             return Err(overtaken(number));
         }
         let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
-        if let Some(step) = step {
-            self.failover(entry, vm, step)?;
+        let named = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
+        match (step, named.filter(|_| self.level >= Level(5) && self.has_vm_itself(vm))) {
+            (Some(FailoverStep::Test { id, point, .. }), Some(node)) => {
+                drop(self.test_beside(entry, vm, *id, *point, node)?)
+            }
+            (Some(step), _) => drop(self.failover(entry, vm, step)?),
+            (None, _) => {}
         }
         match step {
             Some(FailoverStep::Test { id, point, .. } | FailoverStep::Promote { id, point, .. }) => {

@@ -2,17 +2,19 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
-use landfall_proto::level::{Level, Since};
+use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, KeptPoint, Outcome, Primary, PromotionId, Protection, Proven, SiteChange, SiteRun, VmPlan,
+    Answer, Bandwidth, Boot, KeptPoint, Outcome, PointName, Primary, PromotionId, Protection, Proven, SiteChange,
+    SiteRun, VmPlan,
 };
 use serde::{Deserialize, Serialize};
 
+use super::history::Rewinding;
 use super::vm::check_points;
 use super::{Entry, State, Table};
 use crate::limits;
 
-/// What is committed about the site as a whole. All of it belongs to level 4.
+/// What is committed about the site as a whole. All of it belongs to level 4 or later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteState {
     /// The rule that every VM is replicated.
@@ -35,6 +37,12 @@ pub struct SiteState {
     pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
     /// Replicas that stay only for their kept points, and when their primary ended them.
     pub ended: Table<VmId, UnixMillis>,
+    /// Of each VM: when each of its points here has arrived. From level 5 on it takes the place of `arrivals`.
+    pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
+    /// The failovers that have recovered VMs from a suspect site, unless a run says so.
+    pub(super) recovered: Table<VmId, PromotionId>,
+    /// VMs that were at this site and go back to an older point, until they are primaries again.
+    pub(super) rewinds: Table<VmId, Rewinding>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -59,6 +67,9 @@ pub(super) enum SiteRow {
     Kept(VmId, u64, Box<KeptPoint>),
     Arrivals(VmId, Vec<(u64, UnixMillis)>),
     Ended(VmId, UnixMillis),
+    Dates(Form<5>, VmId, Vec<(PointName, UnixMillis)>),
+    Recovered(Form<5>, VmId, PromotionId),
+    Rewinding(Form<5>, VmId, Box<Rewinding>),
 }
 
 impl SiteState {
@@ -83,6 +94,9 @@ impl SiteState {
             .chain(self.kept.iter().map(|((vm, sequence), point)| SiteRow::Kept(*vm, *sequence, point.clone().into())))
             .chain(self.arrivals.iter().map(|(vm, arrivals)| SiteRow::Arrivals(*vm, arrivals.clone())))
             .chain(self.ended.iter().map(|(vm, at)| SiteRow::Ended(*vm, *at)))
+            .chain(self.dates.iter().map(|(vm, dates)| SiteRow::Dates(Form, *vm, dates.clone())))
+            .chain(self.recovered.iter().map(|(vm, id)| SiteRow::Recovered(Form, *vm, *id)))
+            .chain(self.rewinds.iter().map(|(vm, one)| SiteRow::Rewinding(Form, *vm, one.clone().into())))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -97,6 +111,9 @@ impl SiteState {
             SiteRow::Kept(vm, sequence, point) => self.kept.put((vm, sequence), *point),
             SiteRow::Arrivals(vm, arrivals) => self.arrivals.put(vm, arrivals),
             SiteRow::Ended(vm, at) => self.ended.put(vm, at),
+            SiteRow::Dates(_, vm, dates) => self.dates.put(vm, dates),
+            SiteRow::Recovered(_, vm, id) => self.recovered.put(vm, id),
+            SiteRow::Rewinding(_, vm, one) => self.rewinds.put(vm, *one),
         }
     }
 
@@ -124,6 +141,9 @@ impl SiteState {
         self.sent_as.take(&vm);
         self.arrivals.take(&vm);
         self.ended.take(&vm);
+        self.dates.take(&vm);
+        self.recovered.take(&vm);
+        self.rewinds.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -173,6 +193,8 @@ impl State {
                     options.regained = Since(Some((*id, disks.clone())));
                 }
             }
+            SiteChange::Dated(_, holder, datings) => datings.iter().for_each(|dating| self.date(*holder, dating)),
+            SiteChange::History(_, vm, step) => return self.history(entry, *vm, step),
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)

@@ -7,6 +7,7 @@
 //! [`Operations`], [`server`](crate::server) serves it, the command line asks it.
 
 pub mod authorization;
+pub mod branch;
 pub mod broker;
 pub mod ca;
 pub mod cap_address;

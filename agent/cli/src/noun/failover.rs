@@ -15,6 +15,7 @@ use crate::summary::Summary;
 use crate::table::printable;
 use landfall_api::client::{Patience, route};
 use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::branch::BranchStatus;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::next::{Need, NextStep};
 use landfall_api::shapes::point::{PointProof, PointVerify};
@@ -66,8 +67,8 @@ pub(crate) enum Verb {
         point: Option<u64>,
         #[command(flatten)]
         sure: Confirmation,
-        /// Fails over even if the point is damaged, or if the primary still runs, so that the VM runs twice. Default:
-        /// off.
+        /// Fails over even if the point is damaged, or if the primary still runs, so that the VM runs twice. With
+        /// --point, a VM that is at this site already stops and starts from that point. Default: off.
         #[arg(long)]
         force: bool,
         /// Starts immediately. Otherwise an unverified point is read back for up to 3 s first. Either way the rest is
@@ -252,7 +253,14 @@ async fn verified(
     request: FailoverRequest,
     session: &mut Session<'_>,
 ) -> Result<FailoverRequest, Ended> {
-    let request = confirmed(request, &route(&["vms", &vm.to_string(), "failover"]), session).await?;
+    let path = route(&["vms", &vm.to_string(), "failover"]);
+    let request = confirmed(request, &path, session).await?;
+    // With a point the request would mean that the VM starts again from it.
+    if request.point.is_none()
+        && session.fetch::<FailoverStatus>(&path).await.is_ok_and(|is| is.run_vm == Some(is.uuid))
+    {
+        return Ok(request);
+    }
     let wait_seconds = Some(request.wait_seconds.map_or_else(|| WaitSeconds::try_from(WaitSeconds::MAX), Ok)?);
     let (verify, path) =
         (PointVerify { point: request.point, wait_seconds }, route(&["vms", &vm.to_string(), "points", "verify"]));
@@ -350,7 +358,15 @@ async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended>
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await?;
     session.print::<FailoverStatus>(&answer)?;
-    hint_next(answer.shape::<FailoverStatus>()?.next, session);
+    let status: FailoverStatus = answer.shape()?;
+    hint_next(status.next, session);
+    // An agent of an older version names only the branches' IDs.
+    if session.prints_tables()
+        && !status.branches.is_empty()
+        && let Ok(branches) = session.fetch::<Vec<BranchStatus>>(&route(&["vms", &vm.to_string(), "branches"])).await
+    {
+        session.console().data(failover_text::branches(&branches).as_bytes())?;
+    }
     stale_disks(vm, session).await
 }
 

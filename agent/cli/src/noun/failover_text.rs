@@ -1,5 +1,6 @@
 //! Failovers as text for people.
 
+use landfall_api::shapes::branch::BranchStatus;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus, FailoverWord};
 use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::next::{Need, Phase};
@@ -10,7 +11,7 @@ use super::vm_brief::with_next;
 use crate::amount::{bytes, seconds};
 use crate::style::Style;
 use crate::summary::Summary;
-use crate::table::{Facts, ToText, or_dash, word};
+use crate::table::{Facts, ToText, or_dash, printable, word};
 
 /// Shown instead of the time of verification. The content was compared with its root when it was received, which `vm
 /// show` calls verified, but it was not read from the disk since.
@@ -21,6 +22,9 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
     let (done, name) = (request.action, &status.name);
     let is_over = Step::of(&status.step) == Some(Step::None);
     let happened = match done {
+        FailoverAction::Test if status.test && status.kind != Some(FailoverWord::Test) => {
+            format!("A test copy of {name} has begun beside the VM, without a network.")
+        }
         FailoverAction::StopTest if !status.test => format!("The test of {name} has ended."),
         FailoverAction::Cancel if is_over => format!("The failover of {name} is cancelled."),
         FailoverAction::Resolve if request.keep == Some(Side::Here) => format!("This site keeps {name}."),
@@ -101,6 +105,17 @@ fn brief(status: &FailoverStatus, style: &Style) -> String {
         .each("problem", status.fault.iter().map(|fault| &fault.message))
         .each("remedy", status.fault.iter().flat_map(|fault| &fault.remedy));
     Summary::of(position(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
+}
+
+/// Where each kept branch lies, and for how long.
+pub(super) fn branches(branches: &[BranchStatus]) -> String {
+    let one = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
+        let over = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
+        let until = expires_at.map_or("it is discarded".to_owned(), |at| at.to_string());
+        let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
+        format!("\nBranch {branch} stays on {node} until {until}{over}:\n{files}")
+    };
+    branches.iter().map(one).collect()
 }
 
 /// What a person must know before confirming a plan.

@@ -16,6 +16,7 @@ use landfall_store::State;
 
 use super::causes::span;
 use super::reason::CHECK_LOG;
+use super::verb::runs_from_later;
 
 /// The minutes for which a VM may fail to start or to stop. Its node tries each second.
 const FAULT_MINUTES: u64 = 1;
@@ -223,6 +224,14 @@ impl Job<'_> {
 
     fn waiting(&self, row: &RunVm) -> Option<Order> {
         if let Some(promotion) = self.state.vm(row.vm).promotion.filter(|_| self.run.goal == Goal::Failover) {
+            // Its own site may have handed it over since the plan was made.
+            let planned = row.progress.point.map(|point| point.sequence);
+            if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
+                return self.fail(
+                    row,
+                    planned.map_or_else(|| ended_otherwise(row), |at| runs_from_later(self.state, row.vm, at)),
+                );
+            }
             let node = self.state.members.get(&promotion.holder).map(|member| member.node.clone());
             let (failover, point) = (Some(promotion.id), Some(promotion.point));
             return advance(row, Progress { failover, point, node, ..self.at(row, RunStep::Starting) }, None);

@@ -4,8 +4,8 @@
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
-use landfall_proto::model::{FailoverStep, Progress, PromotionId, PromotionState, RunStep, RunVm, SiteRun};
-use landfall_store::state::Phase;
+use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm, SiteRun};
+use landfall_store::state::{Phase, departure_in};
 
 use super::{
     FAULT_MINUTES, FOR_EVER, Job, ORDER_MINUTES, Order, Other, SILENT_MINUTES, advance, ended_otherwise, failure,
@@ -101,7 +101,7 @@ impl Job<'_> {
             }
             RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
             RunStep::Prepared if self.may_stop(row) => {
-                let depart = FailoverStep::Depart { id: PromotionId(self.run.token.0 ^ row.vm.0.as_u128()) };
+                let depart = FailoverStep::Depart { id: departure_in(self.run, row.vm) };
                 advance(row, Progress { stays_off: !signs.running?, ..self.at(row, RunStep::Stopping) }, Some(depart))
             }
             RunStep::Prepared if signs.fault.is_none() && self.silence(FAULT_MINUTES).is_none() => {

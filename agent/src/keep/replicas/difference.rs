@@ -11,10 +11,8 @@ use landfall_replica::folder::diff;
 impl Replicas {
     /// What differs between two points, at most `limit` ranges listed.
     pub async fn difference(&self, vm: VmId, from: u64, to: u64, limit: u32) -> Result<Vec<DiskDifference>, Refusal> {
-        let state = self.node.state();
-        let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         let reading = self.read(vm);
-        let store = self.store(replica).await?;
+        let store = self.store(&self.history(vm).await?).await?;
         let store = store.lock().await;
         let (one, other) = (store.pin(Some(from))?, store.pin(Some(to))?);
         drop(store);

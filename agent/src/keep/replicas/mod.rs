@@ -14,14 +14,16 @@ pub mod stored;
 pub(crate) mod shares;
 
 mod chosen;
+mod history;
 mod registration;
 mod scrubbing;
+mod sightings;
 mod staging;
 pub(crate) mod unsent;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +47,6 @@ use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
-use landfall_replica::image::durable;
 
 /// How long the VM service may take to register a replica.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
@@ -80,6 +81,9 @@ pub struct Replicas {
     let_go: Arc<Mutex<BTreeSet<VmId>>>,
     unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
     pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
+    /// Where the points of VMs without a replica were found, and the last assignment that they have seen.
+    former: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
+    pub(crate) sightings: sightings::Sightings,
     spacing: Spacing,
     shares: shares::Shares,
     pub(crate) chosen: chosen::Chosen,
@@ -116,6 +120,8 @@ impl Replicas {
             let_go: Arc::default(),
             unread: Arc::default(),
             pulses: Arc::default(),
+            former: Arc::default(),
+            sightings: sightings::Sightings::default(),
             spacing: Spacing::default(),
             shares: shares::Shares::default(),
             chosen: chosen::Chosen::default(),
@@ -139,6 +145,9 @@ impl Replicas {
     pub async fn store(&self, replica: &Replica) -> Result<SharedStore, Refusal> {
         let vm = replica.vm.id;
         let mut open = self.open.lock().await;
+        if self.has_left_former(replica) {
+            open.remove(&vm);
+        }
         if let Some(store) = open.get(&vm) {
             return Ok(Arc::clone(store));
         }
@@ -211,6 +220,8 @@ impl Replicas {
         self.unstaged.lock().remove(&vm);
         self.unlisted.lock().remove(&vm);
         self.pulses.lock().remove(&vm);
+        self.former.lock().remove(&vm);
+        self.sightings.forget(vm);
         self.spacing.forget(vm);
         self.shares.forget(vm);
     }
@@ -262,6 +273,7 @@ impl Replicas {
     /// Records a store's state for [`Replicas::figures`], so that a query never waits for the disk.
     pub fn record(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
+        self.sightings.see(vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
         let unlisted = store.staged_log().is_some();
@@ -336,27 +348,6 @@ impl Replicas {
         replicas.extend(self.unstaged.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
         replicas.extend(self.shut.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
         StagingFaults::new(self.node.vms.storage_faults(), replicas)
-    }
-
-    /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.
-    pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<Exported, Refusal> {
-        if !folder.is_absolute() {
-            return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
-        }
-        let state = self.node.state();
-        let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let reading = self.read(vm);
-        let store = self.store(replica).await?;
-        let pinned = store.lock().await.pin(point)?;
-        blocking(move || {
-            make_folder(&folder)?;
-            pinned.export(&folder, &mut |_| Ok(()))?;
-            let entry = pinned.entry();
-            let files = entry.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root)).collect();
-            drop(reading);
-            Ok(Exported { point: entry.sequence, files })
-        })
-        .await
     }
 
     /// This node.
@@ -437,8 +428,4 @@ impl Drop for Reading {
             }
         }
     }
-}
-
-fn make_folder(folder: &Path) -> Result<(), Refusal> {
-    std::fs::create_dir_all(folder).map_err(|error| durable::fault("create", folder, &error))
 }

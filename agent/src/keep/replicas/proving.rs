@@ -49,10 +49,8 @@ impl Replicas {
             Some(found) => found.figures(),
             None if !begin => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
             None => {
-                let state = self.node().state();
-                let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-                let reading = self.begin_reading(replica, point, Pace::Full).await?;
-                reading.figures()
+                let _reading = self.read(vm);
+                self.begin_reading(&self.history(vm).await?, point, Pace::Full).await?.figures()
             }
         }
     }
@@ -111,7 +109,8 @@ impl Replicas {
     /// Whether a reading may go on: one that nobody waits for makes room for failovers, copies and exports.
     fn is_wanted(&self, vm: VmId, pace: Pace) -> Wanted {
         let state = self.node().state();
-        if state.replicas.get(&vm).is_none_or(|replica| !replica.is_kept_at(self.node().me)) {
+        let is_here = |replica: &Replica| replica.is_kept_at(self.node().me);
+        if !state.replicas.get(&vm).map_or_else(|| self.former.lock().contains_key(&vm), is_here) {
             return Wanted::Never;
         }
         let slow = matches!(pace, Pace::Slow(_));

@@ -10,7 +10,7 @@ use landfall_proto::model::Replica;
 use landfall_store::State;
 use tokio::time::timeout;
 
-use super::{REGISTER_DEADLINE, Replicas};
+use super::{REGISTER_DEADLINE, Replicas, SharedStore};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 use landfall_api::events::Happening;
@@ -118,7 +118,13 @@ impl Replicas {
             let me = self.node.me;
             state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
         };
-        let open: Vec<VmId> = self.open.lock().await.keys().copied().filter(|vm| due(vm) && !kept(vm)).collect();
+        // The points of a former replica are opened whenever somebody wants them.
+        let is_used = |vm: &VmId, store: &SharedStore| {
+            let is_wanted = self.is_read(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
+            is_wanted && !state.replicas.contains(vm) && self.former.lock().contains_key(vm)
+        };
+        let is_over = |(vm, store): &(&VmId, &SharedStore)| due(vm) && !kept(vm) && !is_used(vm, store);
+        let open: Vec<VmId> = self.open.lock().await.iter().filter(is_over).map(|(vm, _)| *vm).collect();
         for vm in open {
             self.close(vm).await;
         }

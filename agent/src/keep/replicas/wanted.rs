@@ -58,14 +58,17 @@ impl Wants for Committed {
         let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
         let waiting = state.site.run_of(self.vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
         let planned = waiting.and_then(|(_, row)| row.progress.point).map(|point| point.sequence);
-        [tested, promoted, planned].contains(&Some(sequence))
+        let rewound = state.rewinds_to(self.vm).map(|point| point.sequence);
+        [tested, promoted, planned, rewound].contains(&Some(sequence))
     }
 
     fn retains(&self, sequence: u64) -> bool {
         let state = self.consensus.state();
         let may_be_kept =
             !self.consensus.has_caught_up() && self.opened_with.get().is_none_or(|newest| sequence <= *newest);
-        if may_be_kept || state.site.kept(self.vm, sequence).is_some() {
+        // Reading the points of a former replica must not cost any of them.
+        let is_former = self.consensus.has_caught_up() && !state.replicas.contains(&self.vm);
+        if may_be_kept || is_former || state.site.kept(self.vm, sequence).is_some() {
             return true;
         }
         let mut replaced = state.replaced.get(&self.vm).into_iter().flatten();

@@ -34,6 +34,7 @@ use landfall_vm::libvirt::replicas::launching::Starter;
 use landfall_vm::naming;
 
 mod effect;
+mod history;
 mod primary;
 mod sound;
 
@@ -48,6 +49,10 @@ struct Prepared {
     choice: Choice,
     /// The node that is to read the chosen point back before anything begins; `None` if that is not needed or wanted.
     to_prove: Option<MemberId>,
+    /// Where the chosen point lies, if the VM itself is at this site.
+    older: Option<Replica>,
+    /// Whether the VM's own site is suspect afterwards.
+    is_recovery: bool,
 }
 
 /// One verb.
@@ -96,8 +101,8 @@ async fn advised(control: &Parts, vm: VmId, action: FailoverAction, refusal: Ref
 }
 
 async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepared: Prepared) -> Result<(), Refusal> {
-    if let Some(blocker) = prepared.blockers.into_iter().next() {
-        return Err(blocker);
+    if let Some(blocker) = prepared.blockers.first() {
+        return Err(blocker.clone());
     }
     let discards = request.action == FailoverAction::Cancel && control.node.state().vm(id).is_failed_over();
     confirm(request, &prepared.plan.name, discards)?;
@@ -109,12 +114,12 @@ async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepare
     }
     // Read the state again: the verification may have moved the replica to another node.
     let state = control.node.state();
-    let step = verb::step(&state.vm(id), request.action, &prepared.choice)?;
+    let (step, instead) = history::step(&state, id, request.action, &prepared)?;
     if matches!(step, FailoverStep::Start { .. }) {
         super::resolving::ask_to_give_up(control, &state, id).await?;
     }
-    let command = Command::Failover { vm: id, step: Box::new(step.clone()) };
-    control.node.proposer.commit(command).await?;
+    let plain = Command::Failover { vm: id, step: Box::new(step.clone()) };
+    control.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
     let message = format!("{}: {}", prepared.plan.name, said(request.action));
     control.node.events.record(Happening::info("failover", message).vm(id).node(&control.node.name));
     if let Some(wait) = request.wait_seconds {
@@ -179,7 +184,15 @@ fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) ->
         blockers: Vec::new(),
     };
     let choice = Choice::new(PromotionId(control.node.outside.random.u128()), request.keep, request.force);
-    Prepared { plan, blockers: Vec::new(), chosen: None, choice, to_prove: None }
+    Prepared {
+        plan,
+        blockers: Vec::new(),
+        chosen: None,
+        choice,
+        to_prove: None,
+        older: None,
+        is_recovery: request.force,
+    }
 }
 
 /// Checks everything that a verb depends on.
@@ -194,7 +207,8 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
             prepare_replica(control, &state, vm, request, &mut prepared).await;
-            if let Some(replica) = state.replicas.get(&vm).filter(|_| request.action == FailoverAction::Unplanned) {
+            let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
+            if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
                 primary::ask(control, &state, replica, request.force, &mut prepared).await;
                 prepared.choice.if_died.take_if(|_| state.level < Level(4));
             }
@@ -234,13 +248,20 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
     }
     // Last, so that the blockers above keep their codes: whatever else the commit would refuse.
     if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
-        let step = verb::step(&state.vm(vm), request.action, &prepared.choice);
-        prepared.blockers.extend(step.and_then(|step| state.check(vm, &step)).err());
+        let checked = history::step(&state, vm, request.action, &prepared).and_then(|(step, instead)| match instead {
+            Some(instead) => state.check_history(vm, &instead),
+            None => state.check(vm, &step),
+        });
+        prepared.blockers.extend(checked.err());
     }
     prepared
 }
 
 async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
+    if history::is_meant(state, vm, request) {
+        let blocked = history::prepare(control, state, vm, request, prepared).await;
+        return prepared.blockers.extend(blocked.err());
+    }
     let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
@@ -264,6 +285,7 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
                     choose(control, &holder.points, point, prepared);
+                    prepared.is_recovery |= newest(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
                         sound::plan(control, state, replica, &holder, point, request, prepared).await;
                     } else {
@@ -294,7 +316,7 @@ pub(crate) async fn step_of_run(control: &Parts, vm: VmId, request: &FailoverReq
         sound::prove(control, vm, member, point, request).await?;
     }
     state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(control, site, &mut prepared));
-    verb::step(&control.node.state().vm(vm), request.action, &prepared.choice)
+    Ok(history::step(&control.node.state(), vm, request.action, &prepared)?.0)
 }
 
 fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
@@ -368,7 +390,7 @@ fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<R
         return refuse(
             "failed_over",
             format!("{name} is already failed over"),
-            "`landfall failover status VM` shows its failover",
+            "`landfall failover status VM` shows its failover; `landfall failover cancel VM` frees it for another point",
         );
     }
     if action == FailoverAction::Test && state.vm(vm).test.is_some() {

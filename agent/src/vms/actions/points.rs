@@ -8,9 +8,12 @@ use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigure
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
+use crate::decide::dating::name_of;
+use crate::decide::verb::no_replica;
 use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{copies, name, newest, replica_at, resolve};
+use crate::vms::status::history;
 use landfall_api::shapes::point::{
     ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
 };
@@ -22,7 +25,11 @@ const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
 pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-    let (id, member, holder) = holder_of(control, vm).await?;
+    let id = resolve_any(control, vm).await?;
+    if !control.node.state().replicas.contains(&id) {
+        return list_former(control, id).await;
+    }
+    let (id, member, holder) = holder_of(control, &id.into(), None).await?;
     match &holder.fault {
         // With a fault, an empty list would mislead: the points exist, or existed.
         Some(fault) if holder.points.is_empty() => Err(Refusal::new(Class::Failed, "replica_unusable", fault.clone())
@@ -53,7 +60,7 @@ async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Poin
         if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
         }
-        let kept_at = state.site.kept(id, point.sequence).map(|kept| kept.at.into());
+        let kept_at = state.site.kept_as(id, name_of(&point)).map(|kept| kept.at.into());
         PointStatus { damaged_at: nodes(true), kept_at, ..point.into() }
     };
     points.into_iter().map(show).collect()
@@ -64,16 +71,46 @@ fn is_same(other: &Point, point: &Point) -> bool {
     other.state != PointState::Unreachable && (other.sequence, other.root) == (point.sequence, point.root)
 }
 
-/// The replica, the node that receives it, and what that says of it.
-async fn holder_of(control: &Parts, vm: &VmSelector) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
-    let node = &control.node;
-    let id = resolve(node, vm).await?;
-    let state = node.state();
-    let replica = state.replicas.get(&id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm}"))
-            .field("vm")
-            .remedy("run the command in the replica's cluster, which has the recovery points")
-    })?;
+/// A VM whose replication has ended is known only by its UUID.
+async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    match (resolve(&control.node, vm).await, vm.to_string().parse()) {
+        (Err(_), Ok(id)) if !history::former(control, id).await.is_empty() => Ok(id),
+        (resolved, _) => resolved,
+    }
+}
+
+/// The points that former replicas have left on any node.
+async fn list_former(control: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
+    let (state, mut all) = (control.node.state(), Vec::<PointStatus>::new());
+    for (replica, points) in history::former(control, vm).await {
+        for point in points {
+            let kept_at = state.site.kept_as(vm, name_of(&point)).map(|kept| kept.at.into());
+            let is_damaged = point.state == PointState::Damaged;
+            let shown = PointStatus { kept_at, copies: Vec::new(), ..point.into() };
+            let known = all.iter().position(|known| (known.point, known.root) == (shown.point, shown.root));
+            let at = known.unwrap_or(all.len());
+            all.extend(known.is_none().then_some(shown));
+            let nodes = if is_damaged { &mut all[at].damaged_at } else { &mut all[at].copies };
+            nodes.push(name(&state, replica.holder));
+        }
+    }
+    all.sort_by_key(|point| point.point);
+    if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
+}
+
+/// The VM, the node that has its points, and what that says of them. Without a replica it is a node that has `asked`.
+async fn holder_of(
+    control: &Parts,
+    vm: &VmSelector,
+    asked: Option<u64>,
+) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
+    let (id, state) = (resolve_any(control, vm).await?, control.node.state());
+    let Some(replica) = state.replicas.get(&id) else {
+        let (former, points) = history::former_with(control, id, asked).await?;
+        let (received, branches) = (Default::default(), Vec::new());
+        let figures = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
+        return Ok((id, former.holder, figures));
+    };
     let member = replica.receiver();
     let holder = replica_at(control, member, id).await.ok_or_else(|| {
         let node = name(&state, member);
@@ -104,7 +141,7 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
     asked: Option<u64>,
     work: impl Fn(VmId, MemberId, Point) -> F,
 ) -> Result<T, Refusal> {
-    let (mut id, mut member, mut holder) = holder_of(control, vm).await?;
+    let (mut id, mut member, mut holder) = holder_of(control, vm, asked).await?;
     loop {
         let point = point_of(&holder.points, asked)?.clone();
         let sequence = point.sequence;
@@ -113,7 +150,7 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
             Err(refusal) if asked.is_none() && is_gone(&refusal) => refusal,
             done => return done,
         };
-        (id, member, holder) = holder_of(control, vm).await?;
+        (id, member, holder) = holder_of(control, vm, asked).await?;
         if holder.points.iter().any(|point| point.sequence == sequence) {
             return Err(refusal);
         }
@@ -159,7 +196,7 @@ async fn export_at(
 /// Which bytes differ between two points, as the node that holds them finds.
 pub async fn diff(control: &Parts, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &control.node;
-    let (id, member, holder) = holder_of(control, vm).await?;
+    let (id, member, holder) = holder_of(control, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {
         let remedy = format!("list at most {DIFFERENCE_RANGES_MAX} ranges; further ranges are only counted");

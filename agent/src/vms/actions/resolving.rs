@@ -1,9 +1,12 @@
 //! `failover reverse` and `failover resolve`: what they would do, and what stands in their way.
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{FailoverStep, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::ONLY_FROM_AWAY;
 
 use crate::decide::verb::no_choice;
 use crate::failover::ask_to_keep;
@@ -83,6 +86,9 @@ pub(crate) async fn prepare(
     let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|found| found.order.is_none())) {
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
+            if keep == Side::Here && !state.is_recovered(vm) {
+                refuse_if_suspected(control, state, vm, &rival.from).await?;
+            }
             match keep {
                 Side::Here => &[
                     "the other cluster stops its VM, and keeps what it wrote as a branch beside the replica",
@@ -97,7 +103,9 @@ pub(crate) async fn prepare(
             if request.dry_run && keep == Side::Here {
                 // The other site must answer, and must not have chosen its own branch.
                 let blockers = ask_to_keep(&control.node, state, vm, promotion, true).await?;
-                let stops = |one: &Refusal| matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary");
+                let stops = |one: &Refusal| {
+                    matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary" | ONLY_FROM_AWAY)
+                };
                 blockers.into_iter().find(stops).map_or(Ok(()), Err)?;
             }
             match keep {
@@ -116,6 +124,16 @@ pub(crate) async fn prepare(
     };
     plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
     Ok(())
+}
+
+/// Refuses to choose this site's branch if the other site says that it would not drop its own. If that site is silent
+/// now, it refuses later, and the choice is open again.
+async fn refuse_if_suspected(control: &Parts, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
+    let Some(peer) = state.peers.get(other) else { return Ok(()) };
+    match peers::first_answer(&control.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
+        Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
+        _ => Ok(()),
+    }
 }
 
 /// The step that ends for good the replication of a VM that is failed over to this cluster; `None` for any other VM.

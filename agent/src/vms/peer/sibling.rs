@@ -10,13 +10,12 @@ use landfall_store::State;
 use landfall_store::state::keep_what_runs_at;
 
 use super::release;
-use crate::failover::divergence::stands;
+use crate::failover::divergence::{obey, stands};
 use crate::vms::parts::Parts;
 use landfall_api::events::Happening;
 
 async fn commit(control: &Parts, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    let command = Command::Failover { vm, step: Box::new(step) };
-    control.node.proposer.commit(command).await.map(drop)
+    obey(&control.node, vm, step).await
 }
 
 /// What the cluster that runs a VM asks of this one.
@@ -51,6 +50,9 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result
     let mut blockers = state.return_blockers(vm, back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);
     if back.branch && blockers.iter().any(not_yielded) {
+        if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
+            return Ok(vec![suspect]);
+        }
         match release::runs(control, from, vm).await {
             // The order comes from where the VM runs, and nothing runs here: this branch gives way to it.
             ControlAnswer::Runs(Some(false)) => {

@@ -34,11 +34,16 @@ pub async fn status(control: &Parts, vm: &VmSelector) -> Result<FailoverStatus, 
 pub(crate) async fn with_next_step(control: &Parts, vm: VmId) -> FailoverStatus {
     let state = control.node.state();
     let record = state.vm(vm);
-    let (status, shown, verified_percent) = tokio::join!(
+    let (mut status, shown, verified_percent, kept) = tokio::join!(
         status_of(control, vm),
         super::of_replicated(control, vm, false),
-        percent_behind(control, &record)
+        percent_behind(control, &record),
+        super::history::branches(control, vm)
     );
+    // A holder of an older version names its branches only with its points.
+    status.branches.extend(kept.into_iter().map(|kept| kept.branch));
+    status.branches.sort();
+    status.branches.dedup();
     let (phase, next) = shown.map_or((Some(Phase::Unprotected), None), |shown| (shown.phase, shown.next));
     FailoverStatus { phase, next, verified_percent, ..status }
 }

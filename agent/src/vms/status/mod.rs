@@ -2,6 +2,7 @@
 
 pub(crate) mod census;
 pub(crate) mod failover_status;
+pub(crate) mod history;
 pub(crate) mod notes;
 pub(crate) mod places;
 pub(crate) mod reports;

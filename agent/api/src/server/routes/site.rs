@@ -24,6 +24,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/v1/vms/{vm}/guest", get(vm_guest))
         .route("/v1/vms/{vm}/screenshot", get(vm_screenshot))
         .route("/v1/vms/{vm}/history", get(vm_history))
+        .route("/v1/vms/{vm}/branches", get(vm_branches))
         .route("/v1/vms/{vm}/points/files", post(point_files))
 }
 
@@ -52,6 +53,7 @@ operations! {
     vm_guest(vm;);
     vm_screenshot(vm;);
     vm_history(vm;);
+    vm_branches(vm;);
     point_files(vm; request: PointFiles);
 }
 

@@ -13,6 +13,7 @@ use crate::failover::there::{There, ask_there};
 use crate::node::peers::first_answer;
 use crate::node::question;
 use crate::vms::parts::Parts;
+use crate::vms::status::census::census;
 use crate::vms::status::failover_status::{lists, status_of};
 use crate::vms::status::of_replicated;
 use landfall_api::shapes::failure::ErrorBody;
@@ -37,8 +38,13 @@ pub(super) async fn wait(control: &Parts, vm: VmId, step: &FailoverStep, wait: W
         let state = control.node.state();
         let status = status_of(control, vm).await;
         let (record, at) = (state.vm(vm), Step::of(&status.step));
-        let runnable = record.replica.is_some_and(|replica| !replica.vm.launch.command.is_empty());
+        let runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         let done = match step {
+            // The status tells of the VM itself.
+            FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
+                census(&control.node).await.local.get(&test_vm(*id)).is_some_and(|(_, test)| test.running == runnable)
+            }
+            FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
                 at == Some(if runnable { Step::Running } else { Step::Stopped })
             }

@@ -86,7 +86,7 @@ pub(super) async fn prove(
             Err(refusal) => refusal,
         },
     };
-    if Code::of(&refusal) != Some(Code::Damaged) {
+    if Code::of(&refusal) != Some(Code::Damaged) || control.node.state().has_vm_itself(vm) {
         return Err(refusal);
     }
     let state = control.node.state();

@@ -27,6 +27,7 @@ use std::path::PathBuf;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::Addresses;
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
 use uuid::Uuid;
@@ -152,7 +153,7 @@ pub fn derive(
         work.own_devices(&mut domain, terms.left_from_here);
     } else {
         work.make_portable(&mut domain);
-        if !work.trusted {
+        if !work.trusted && !planted::is(Bug::ForeignDefinitionTaken) {
             let left_out;
             (domain, left_out) = allowed::filter(&domain);
             work.name_left_out(&left_out, terms);

@@ -1,0 +1,33 @@
+//! A branch that gave way to another one, and is kept.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::NodeName;
+use landfall_proto::message::site::KeptBranch;
+use serde::{Deserialize, Serialize};
+
+use super::Utc;
+
+/// A kept branch, as `failover status` shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BranchStatus {
+    /// Its identity, 32 hex digits.
+    pub branch: String,
+    /// The node that keeps it.
+    pub node: NodeName,
+    /// The point that its images are based on; null if they are whole by themselves.
+    pub point: Option<u64>,
+    /// Its images on that node.
+    pub files: Vec<PathBuf>,
+    /// When it is removed; null if only `failover discard` does that.
+    pub expires_at: Option<Utc>,
+}
+
+impl BranchStatus {
+    /// The branch that `node` keeps.
+    pub fn of(KeptBranch { id, point, files, expires_at }: KeptBranch, node: NodeName) -> Self {
+        let files = files.into_iter().map(Into::into).collect();
+        Self { branch: id.to_string(), node, point, files, expires_at: expires_at.map(Into::into) }
+    }
+}

@@ -1,0 +1,36 @@
+//! A former replica: the points that stay on a node once the VM has become this site's own, or its replication has ended.
+
+use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
+use landfall_proto::id::{Epoch, MemberId, StorageName, VmId};
+use landfall_proto::model::{Frequency, Replica, VmSpec};
+use landfall_store::State;
+
+/// A replica's record for the points of `vm` on `holder`, so that they are read and tested like any others. It is never
+/// committed. `None` before the cluster is founded.
+pub fn stand_in(state: &State, vm: VmId, holder: MemberId, storage: StorageName, epoch: Epoch) -> Option<Replica> {
+    let record = state.vm(vm);
+    let primary = record.peer().or(state.cap())?.clone();
+    let (name, disks, adapters) = (vm.to_string().parse().ok()?, Vec::new(), Vec::new());
+    let nameless = VmSpec { id: vm, name, disks, adapters, launch: Default::default() };
+    let trust_group = state.permit(&primary).map(|permit| permit.trust_group).or_else(|_| DEFAULT_TRUST_GROUP.parse());
+    Some(Replica {
+        vm: record.spec().cloned().unwrap_or(nameless),
+        primary,
+        trust_group: trust_group.ok()?,
+        storage,
+        frequency: Frequency::HalfMinute,
+        recovery_points: 0,
+        holder,
+        in_sync: [holder].into(),
+        epoch,
+        seeding: None,
+        acknowledged: true,
+        handover: None,
+        joiner: None,
+        stopped: None,
+        created_at: Default::default(),
+        paused: None,
+        tested_at: None,
+        allocated: Default::default(),
+    })
+}

@@ -1,0 +1,111 @@
+//! The points and branches of a VM on this node, whether or not the cluster keeps a replica of it.
+
+use std::path::PathBuf;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{StorageName, VmId};
+use landfall_proto::message::control::Point;
+use landfall_proto::message::site::KeptBranch;
+use landfall_proto::model::Replica;
+use landfall_replica::folder::branch::{Branch, described};
+use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::image::durable;
+use landfall_store::State;
+
+use super::{Exported, Replicas};
+use crate::decide::former::stand_in;
+use crate::node::answers::fits;
+use crate::node::blocking::blocking;
+
+impl Replicas {
+    fn folders_of(&self, vm: VmId) -> Vec<(StorageName, PathBuf)> {
+        self.node.config.storage.iter().map(|at| (at.name.clone(), at.path.join(vm.to_string()))).collect()
+    }
+
+    /// The replica of `vm`, or else a stand-in for the points that a former one has left on this node.
+    pub(crate) async fn history(&self, vm: VmId) -> Result<Replica, Refusal> {
+        let state = self.node.state();
+        if let Some(replica) = self.known_history(&state, vm) {
+            return Ok(replica);
+        }
+        let folders = self.folders_of(vm);
+        let found = blocking(move || {
+            let listed = folders.into_iter().filter_map(|(storage, folder)| Some((storage, manifest_of(&folder, vm)?)));
+            let with_points = listed.filter(|(_, manifest)| !manifest.points.is_empty());
+            Ok(with_points.map(|(storage, manifest)| (storage, manifest.epoch)).max_by_key(|(_, epoch)| *epoch))
+        });
+        let found = found.await?;
+        self.former.lock().extend(found.map(|found| (vm, found)));
+        self.known_history(&state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
+    }
+
+    /// The same as far as it is known without reading a disk.
+    pub(crate) fn known_history(&self, state: &State, vm: VmId) -> Option<Replica> {
+        state.replicas.get(&vm).cloned().or_else(|| {
+            let (storage, epoch) = self.former.lock().get(&vm).cloned()?;
+            stand_in(state, vm, self.node.me, storage, epoch)
+        })
+    }
+
+    /// The folders that may have images of tests, of the VMs that are `due`: also those of VMs that have moved here.
+    pub(crate) fn test_folders(&self, state: &State, due: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
+        let of = |vm: VmId| {
+            let is_it =
+                |storage: &StorageName| state.replicas.get(&vm).is_none_or(|replica| replica.storage == *storage);
+            self.folders_of(vm)
+                .into_iter()
+                .filter(|(storage, _)| is_it(storage))
+                .map(|(_, at)| (vm, at))
+                .collect::<Vec<_>>()
+        };
+        let moved = state.lineages.keys().filter(|vm| !state.replicas.contains(vm));
+        state.replicas.keys().chain(moved).copied().filter(|vm| due(*vm)).flat_map(of).collect()
+    }
+
+    /// Whether `replica` lies elsewhere than the former one of its VM, whose store may still be open.
+    pub(super) fn has_left_former(&self, replica: &Replica) -> bool {
+        let mut former = self.former.lock();
+        let has_left = former.get(&replica.vm.id).is_some_and(|(storage, _)| *storage != replica.storage);
+        has_left && former.remove(&replica.vm.id).is_some()
+    }
+
+    /// The points that a former replica has left here, oldest first, and where they lie.
+    pub(crate) async fn former_points(&self, vm: VmId) -> Result<(StorageName, Vec<Point>), Refusal> {
+        let _reading = self.read(vm);
+        let replica = self.history(vm).await?;
+        let store = self.store(&replica).await?;
+        Ok((replica.storage, self.points(&*store.lock().await)))
+    }
+
+    /// The branches of `vm` that this node keeps, as many as fit into an answer.
+    pub(crate) async fn branches_of(&self, vm: VmId) -> Result<Vec<KeptBranch>, Refusal> {
+        let folders = self.folders_of(vm);
+        let kept = |Branch { id, point, files, expires_at, .. }| {
+            let files = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
+            KeptBranch { id, point, files, expires_at }
+        };
+        let mut all: Vec<KeptBranch> =
+            blocking(move || Ok(folders.iter().flat_map(|(_, folder)| described(folder)).map(kept).collect())).await?;
+        all.truncate(fits(&all));
+        Ok(all)
+    }
+
+    /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.
+    pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<Exported, Refusal> {
+        if !folder.is_absolute() {
+            return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
+        }
+        let reading = self.read(vm);
+        let store = self.store(&self.history(vm).await?).await?;
+        let pinned = store.lock().await.pin(point)?;
+        blocking(move || {
+            std::fs::create_dir_all(&folder).map_err(|error| durable::fault("create", &folder, &error))?;
+            pinned.export(&folder, &mut |_| Ok(()))?;
+            let entry = pinned.entry();
+            let files = entry.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root)).collect();
+            drop(reading);
+            Ok(Exported { point: entry.sequence, files })
+        })
+        .await
+    }
+}

@@ -1,0 +1,89 @@
+//! A test or a failover from an older point of a VM that is at this site already.
+
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::PointState;
+use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+use super::{Prepared, choose, judge, no_point};
+use crate::decide::verb::{self, HISTORY_SINCE};
+use crate::node::levels::known_everywhere;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::name;
+use crate::vms::status::history::former_with;
+
+/// Whether `request` means a point of that kind. A failover that is not final is cancelled instead, and one that is
+/// repeated must not start the VM anew.
+pub(super) fn is_meant(state: &State, vm: VmId, request: &FailoverRequest) -> bool {
+    let Some(point) = request.point.filter(|_| state.has_vm_itself(vm)) else { return false };
+    request.action == FailoverAction::Test
+        || state.vm(vm).promotion.is_none_or(|one| one.state != PromotionState::Running && one.point.sequence != point)
+}
+
+pub(super) async fn prepare(
+    control: &Parts,
+    state: &State,
+    vm: VmId,
+    request: &FailoverRequest,
+    prepared: &mut Prepared,
+) -> Result<(), Refusal> {
+    let (replica, points) = match state.replicas.get(&vm) {
+        Some(replica) => (replica.clone(), release::holder_of(control, state, replica).await?.points),
+        None => former_with(control, vm, request.point).await?,
+    };
+    known_everywhere(&control.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
+    let listed =
+        points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
+    let point = listed.ok_or_else(|| no_point(&points, request.point))?;
+    let (vm_name, number) = (&replica.vm.name, point.sequence);
+    choose(control, &points, point, prepared);
+    prepared.plan.node = Some(name(state, replica.holder));
+    prepared.plan.steps = match request.action {
+        FailoverAction::Test => vec![format!("start point {number} as '{vm_name} - Test', without a network")],
+        _ => vec![
+            format!("stop {vm_name}, which is at this site, and keep what it has written as a branch"),
+            format!("start it from point {number}; it is not replicated until `landfall failover reverse {vm}`"),
+        ],
+    };
+    if point.state == PointState::Damaged {
+        let damaged = Refusal::new(Class::Refused, "damaged", format!("point {number} is damaged")).field("point");
+        return Err(damaged.remedy(format!("choose another one from `landfall point list {vm}`")));
+    }
+    if request.action == FailoverAction::Unplanned && !request.force {
+        let message = format!("{vm_name} is at this site already, and point {number} is of an earlier time");
+        let remedy = "add --force to stop it and start it from that point; what it has written stays as a branch";
+        return Err(Refusal::new(Class::Refused, "runs_here", message).field("force").remedy(remedy));
+    }
+    judge(state, &replica, point, request, prepared);
+    prepared.older = Some(replica);
+    Ok(())
+}
+
+/// The step of a verb, and what is committed in its place if an older version would not know what it means.
+pub(super) fn step(
+    state: &State,
+    vm: VmId,
+    action: FailoverAction,
+    prepared: &Prepared,
+) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
+    let record = state.vm(vm);
+    let record = VmRecord { replica: prepared.older.as_ref().or(record.replica), ..record };
+    let step = verb::step(&record, action, &prepared.choice)?;
+    let instead = match (&step, prepared.older.clone()) {
+        (&FailoverStep::Test { id, point, .. }, Some(older)) => {
+            Some(HistoryStep::Test { id, point, node: older.holder })
+        }
+        (&FailoverStep::Promote { id, point, loss, .. }, Some(Replica { holder: node, storage, trust_group, .. })) => {
+            Some(HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })))
+        }
+        (FailoverStep::Promote { .. }, None) if prepared.is_recovery && state.level >= HISTORY_SINCE => {
+            Some(HistoryStep::Recover(Box::new(step.clone())))
+        }
+        _ => None,
+    };
+    Ok((step, instead))
+}

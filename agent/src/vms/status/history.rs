@@ -1,0 +1,84 @@
+//! Asks every node for the history of a VM: the points of a former replica, and branches.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::branch::BranchStatus;
+use landfall_proto::Refusal;
+use landfall_proto::id::{Epoch, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::site::{JobAnswer, JobRequest, KeptBranch};
+use landfall_proto::model::{Member, Replica};
+
+use super::census::ask;
+use crate::decide::former::stand_in;
+use crate::decide::verb::no_replica;
+use crate::node::question;
+use crate::vms::parts::Parts;
+
+/// How long a node may take to list its points: it opens their folder first.
+const POINTS_DEADLINE: Duration = Duration::from_secs(10);
+/// How long it may take to list its branches, which `failover status` waits for.
+const BRANCHES_DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// The points that former replicas of `vm` have left, each with its stand-in. Those on the VM's own node come first.
+pub(crate) async fn former(control: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
+    let (node, state) = (&control.node, control.node.state());
+    let at = async |member: &Member| {
+        let (storage, mut points) = if member.id == node.me {
+            control.replicas.former_points(vm).await.ok()?
+        } else {
+            match ask(node, member, &question::job(JobRequest::Former(Form, vm)), POINTS_DEADLINE).await.ok()? {
+                JobAnswer::Former(_, storage, points) => (storage, points),
+                _ => return None,
+            }
+        };
+        points.retain(|point| point.state != PointState::Unreachable);
+        Some((stand_in(&state, vm, member.id, storage, Epoch::default())?, points))
+    };
+    let asked: Vec<_> = state.members.values().filter(|member| !member.witness).map(at).collect();
+    let mut found: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    let sender = state.primaries.get(&vm).and_then(|primary| primary.sender);
+    found.sort_by_key(|(replica, _)| Some(replica.holder) != sender);
+    found
+}
+
+/// The first of those that has the point `asked`. No point is taken by default: the newest may be months old.
+pub(crate) async fn former_with(
+    control: &Parts,
+    vm: VmId,
+    asked: Option<u64>,
+) -> Result<(Replica, Vec<Point>), Refusal> {
+    let mut found = former(control, vm).await;
+    if found.is_empty() {
+        return Err(no_replica(vm));
+    }
+    let has = |(_, points): &(Replica, Vec<Point>)| points.iter().any(|point| Some(point.sequence) == asked);
+    let listed = format!("`landfall point list {vm}` shows the points that this site still has");
+    match (found.iter().position(has), asked) {
+        (Some(at), _) => Ok(found.swap_remove(at)),
+        (None, Some(asked)) => Err(Refusal::not_found("point", &asked.to_string()).remedy(listed)),
+        (None, None) => {
+            Err(no_replica(vm).remedy(format!("run the command in the replica's cluster, or add --point: {listed}")))
+        }
+    }
+}
+
+/// The branches of `vm` on all nodes that answer.
+pub(crate) async fn branches(control: &Parts, vm: VmId) -> Vec<BranchStatus> {
+    let (node, state) = (&control.node, control.node.state());
+    let at = async |member: &Member| {
+        let kept = if member.id == node.me {
+            tokio::time::timeout(BRANCHES_DEADLINE, control.replicas.branches_of(vm)).await.ok()?.ok()?
+        } else {
+            match ask(node, member, &question::job(JobRequest::Branches(Form, vm)), BRANCHES_DEADLINE).await.ok()? {
+                JobAnswer::Branches(_, kept) => kept,
+                _ => return None,
+            }
+        };
+        Some(kept.into_iter().map(|one: KeptBranch| BranchStatus::of(one, member.node.clone())).collect::<Vec<_>>())
+    };
+    let asked: Vec<_> = state.members.values().filter(|member| !member.witness).map(at).collect();
+    join_all(asked).await.into_iter().flatten().flatten().collect()
+}

@@ -1,0 +1,59 @@
+//! A VM's history at this site, and keeping a suspect site away from what was recovered from it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Epoch, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
+use crate::model::{FailoverStep, Loss, PointName, PromotionId};
+
+/// A step of one VM that agents know since level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum HistoryStep {
+    /// An unplanned failover, after which the VM's own site is suspect.
+    Recover(Box<FailoverStep>),
+    /// A step that the other site asks for. It is refused if that site is suspect and the step would end the VM here.
+    Obey(Box<FailoverStep>),
+    /// The other site refuses to drop this branch, so the choice between the branches is open again.
+    Reopen(PromotionId),
+    /// A test begins while the VM itself is at this site.
+    Test {
+        /// Its identity.
+        id: PromotionId,
+        /// The content.
+        point: PointName,
+        /// The node that has the point.
+        node: MemberId,
+    },
+    /// The VM that is at this site stops, what it wrote is kept, and it starts again from an older point.
+    Rewind(Box<Rewind>),
+}
+
+/// A failover of a VM that is at this site already.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rewind {
+    /// The new promotion.
+    pub id: PromotionId,
+    /// The content that it begins with.
+    pub point: PointName,
+    /// What that gives up.
+    pub loss: Loss,
+    /// The node that has both the VM and the point.
+    pub node: MemberId,
+    /// The storage location of the point.
+    pub storage: StorageName,
+    /// The trust group that the replica gets.
+    pub trust_group: TrustGroup,
+}
+
+/// When points of one replica have arrived, by the clock of its holder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dating {
+    /// The replica.
+    pub vm: VmId,
+    /// The holder's epoch.
+    pub epoch: Epoch,
+    /// Points that have no date yet, each with its arrival.
+    pub add: Vec<(PointName, UnixMillis)>,
+    /// The numbers of dated points that are no longer listed.
+    pub drop: Vec<u64>,
+}

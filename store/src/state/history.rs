@@ -1,0 +1,163 @@
+//! Tests and failovers from the points of a VM that is at this site already.
+//!
+//! A rewind ends what runs as a branch that gave way ends: a failover is abandoned, and a primary becomes a replica of its
+//! own disks. The entry that records this end also begins the new failover, so nothing comes in between.
+
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::{
+    Answer, FailoverKind, HistoryStep, Outcome, PointName, PromotionId, PromotionState, Return, Rewind, Side, TestRun,
+};
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::authorization::Permit;
+use super::promotion::NewPromotion;
+use super::replica::first_assignment;
+use super::{Entry, State};
+use crate::limits;
+
+/// What is left to do of a rewind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Rewinding {
+    /// The failover that begins once the VM has stopped.
+    next: Option<Rewind>,
+    /// The lineage under which the other site keeps its replica, if the VM was a primary here. The right to run stays
+    /// here, and the other site sees only that the content has changed.
+    under: Option<PromotionId>,
+}
+
+fn refused(code: &str, message: String, remedy: String) -> Refusal {
+    Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy)
+}
+
+impl State {
+    pub(super) fn history(&mut self, entry: Entry, vm: VmId, step: &HistoryStep) -> Answer {
+        match step {
+            HistoryStep::Recover(step) => self.recover_vm(entry, vm, step),
+            HistoryStep::Obey(step) => self.check_obeyed(vm, step).and_then(|()| self.single_failover(entry, vm, step)),
+            HistoryStep::Reopen(id) => self.reopen(vm, *id),
+            HistoryStep::Test { id, point, node } => self.test_beside(entry, vm, *id, *point, *node),
+            HistoryStep::Rewind(rewind) => self.rewind(entry, vm, rewind),
+            _ => Err(Refusal::invalid("step", "unknown", "upgrade this node")),
+        }
+    }
+
+    /// Whether `step` would be accepted now: it is applied to a copy of the state.
+    pub fn check_history(&self, vm: VmId, step: &HistoryStep) -> Result<(), Refusal> {
+        self.clone().history(Entry { position: self.applied, at: Default::default() }, vm, step).map(drop)
+    }
+
+    /// Whether `vm` itself is at this site, so that its points are only history.
+    pub fn has_vm_itself(&self, vm: VmId) -> bool {
+        self.primaries.contains(&vm) || self.promotions.contains(&vm)
+    }
+
+    /// The point that `vm` starts from once it has stopped.
+    pub fn rewinds_to(&self, vm: VmId) -> Option<PointName> {
+        Some(self.site.rewinds.get(&vm)?.next.as_ref()?.point)
+    }
+
+    /// The lineage under which the other site keeps its replica of a VM that was rewound here.
+    pub fn rewound_under(&self, vm: VmId) -> Option<PromotionId> {
+        self.site.rewinds.get(&vm)?.under
+    }
+
+    pub(super) fn test_beside(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        id: PromotionId,
+        point: PointName,
+        node: MemberId,
+    ) -> Answer {
+        self.replicated(vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))?;
+        self.require_host(node)?;
+        self.refuse_tested(vm)?;
+        self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
+        Ok(Outcome::Done)
+    }
+
+    fn rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Answer {
+        self.refuse_unknown(vm)?;
+        self.refuse_tested(vm)?;
+        let under = match self.promotions.get(&vm).map(|promotion| promotion.state) {
+            // The other site may be its replica's already, or not: neither lineage is certain.
+            Some(PromotionState::Reversing) => {
+                let message = format!("the replication of VM {vm} is being reversed");
+                let remedy = format!("repeat the command once `landfall failover status {vm}` shows that this is done");
+                return Err(refused("reversing", message, remedy));
+            }
+            Some(_) => {
+                self.set_promotion(vm, PromotionState::Abandoning)?;
+                self.rewound_under(vm)
+            }
+            None => Some(self.make_own_replica(entry, vm, rewind)?),
+        };
+        self.site.rewinds.put(vm, Rewinding { next: Some(rewind.clone()), under });
+        Ok(Outcome::Done)
+    }
+
+    /// Makes the primary of `vm` a replica whose holder stops the VM and takes its disks in. Returns its lineage.
+    fn make_own_replica(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
+        let primary = self.require_primary(vm)?.clone();
+        let (name, export) = (&primary.vm.name, format!("`landfall point export {vm} DIR --point N` writes its disks"));
+        let Some(lineage) = self.lineage(vm).filter(|_| !self.homes.contains(&vm)) else {
+            let message = format!("{name} is at home, and a failover here would take it off its own images");
+            return Err(refused("at_home", message, format!("fail over at {}; or {export}", primary.to)));
+        };
+        if primary.sender != Some(rewind.node) {
+            let node = self.node_name(rewind.node);
+            let message = format!("point {} lies on {node}, but {name} is not on that node", rewind.point.sequence);
+            return Err(refused("other_node", message, format!("migrate the VM to {node}; or {export}")));
+        }
+        self.refuse_departing(vm)?;
+        if self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There)) {
+            self.refuse_branched(vm)?;
+        }
+        Self::room(self.replicas.len(), limits::REPLICAS, "replicas")?;
+        let permit = Permit { storage: rewind.storage.clone(), trust_group: rewind.trust_group.clone() };
+        let often = (primary.frequency, primary.recovery_points);
+        self.retain_sent_as(&primary);
+        self.replicas.put(vm, first_assignment(entry, primary.vm, primary.to, permit, often, rewind.node));
+        self.primaries.take(&vm);
+        self.forget_lineage(vm);
+        self.lineages.put(vm, lineage);
+        self.returns.put(vm, Return { id: rewind.id, point: rewind.point, branch: true });
+        self.reconcile_stop(vm);
+        Ok(lineage)
+    }
+
+    /// `vm` has stopped here and is a replica. If a rewind waits for that, its failover begins.
+    pub(super) fn resume_rewind(&mut self, entry: Entry, vm: VmId) {
+        let Some(Rewind { id, point, loss, .. }) = self.site.rewinds.edit(&vm).and_then(|one| one.next.take()) else {
+            return;
+        };
+        if self.rewound_under(vm).is_none() {
+            self.site.rewinds.take(&vm);
+        }
+        let epoch = self.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
+        // If it is refused, the VM stays a replica, and an ordinary failover starts it.
+        let new = NewPromotion { id, kind: FailoverKind::Unplanned, point, order: None, loss };
+        if self.promote(entry, vm, epoch, new).is_ok() {
+            self.site.recovered.put(vm, id);
+        }
+    }
+
+    /// The node that was to stop `vm` is given up, so no failover follows by itself.
+    pub(super) fn drop_rewind(&mut self, vm: VmId) {
+        if let Some(rewinding) = self.site.rewinds.edit(&vm) {
+            rewinding.next = None;
+        }
+    }
+
+    /// The promotion `id` of `vm` has become a primary. Returns its lineage.
+    pub(super) fn end_rewind(&mut self, vm: VmId, id: PromotionId) -> PromotionId {
+        let Some(under) = self.site.rewinds.take(&vm).and_then(|one| one.under) else { return id };
+        self.site.recovered.put(vm, under);
+        under
+    }
+}
+
+#[cfg(test)]
+#[path = "history_tests.rs"]
+mod tests;

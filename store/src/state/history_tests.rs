@@ -1,0 +1,177 @@
+use landfall_proto::id::{Root, UnixMillis};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{
+    Boot, Command, Dating, FailoverStep, Goal, Loss, Progress, Right, RunOptions, RunStep, RunVm, SiteChange, SiteRun,
+    UnknownRight,
+};
+
+use super::super::fixture::{Bench, R1, cap, name, vm};
+use super::super::reversal_tests::{POINT, VM, id, it, returns, rival, step};
+use super::super::{ONLY_FROM_AWAY, Phase};
+use super::*;
+
+fn site(change: SiteChange) -> Command {
+    Command::Site(Form, Box::new(change))
+}
+
+fn history(step: HistoryStep) -> Command {
+    site(SiteChange::History(Form, it(), step))
+}
+
+fn obey(step: FailoverStep) -> Command {
+    history(HistoryStep::Obey(Box::new(step)))
+}
+
+fn replica() -> Bench {
+    let (mut bench, _) = Bench::ready();
+    bench.state.level = Level(5);
+    bench.acknowledged(VM, R1, &[]);
+    bench
+}
+
+fn promote(bench: &Bench, number: u128) -> FailoverStep {
+    let epoch = bench.replica(VM).epoch;
+    FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died: Default::default() }
+}
+
+fn begin(goal: Goal, token: u128, options: RunOptions) -> Command {
+    site(SiteChange::Begin(Box::new(SiteRun {
+        token: id(token),
+        goal,
+        peer: cap('p'),
+        arrives: true,
+        by: String::new(),
+        options,
+        begun_at: UnixMillis(0),
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: vec![RunVm { vm: it(), name: vm(VM).name, boot: Boot::default(), progress: Progress::default() }],
+        findings: None,
+    })))
+}
+
+/// The VM, failed over as 1 by a run with `options`.
+fn by_run(options: RunOptions) -> Bench {
+    let mut bench = replica();
+    bench.ok(begin(Goal::Failover, 100, options));
+    let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
+    let step = Some(Box::new(promote(&bench, 1)));
+    bench.ok(site(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step }));
+    bench.ok(site(SiteChange::End(1)));
+    bench
+}
+
+fn reverse(bench: &mut Bench, number: u128) {
+    let id = id(number);
+    for next in [FailoverStep::Complete { id }, FailoverStep::Reverse { id }, FailoverStep::Reversed { id }] {
+        bench.ok(step(next));
+    }
+    bench.ok(bench.claims(VM, R1, Default::default(), false));
+}
+
+fn rewind(number: u128) -> Command {
+    let (storage, trust_group) = (name("default"), name("T"));
+    let rewind = Rewind { id: id(number), point: POINT, loss: Loss::default(), node: R1, storage, trust_group };
+    history(HistoryStep::Rewind(Box::new(rewind)))
+}
+
+/// Each way to recover the VM as 1.
+fn recovered() -> Vec<Bench> {
+    let mut single = replica();
+    single.ok(history(HistoryStep::Recover(Box::new(promote(&single, 1)))));
+    let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
+    let mut forgotten = by_run(before);
+    for number in 2..=limits::SITE_RUNS as u64 + 1 {
+        forgotten.ok(begin(Goal::Move, u128::from(number) + 100, RunOptions::default()));
+        forgotten.ok(site(SiteChange::End(number)));
+    }
+    assert!(!forgotten.state.site.runs.contains(&1));
+    forgotten.state = State::from_archive(&forgotten.state.archive().unwrap()).unwrap();
+    vec![single, by_run(before), by_run(RunOptions { force: true, ..RunOptions::default() }), forgotten]
+}
+
+#[test]
+fn a_suspect_site_neither_stops_nor_takes_a_recovered_vm() {
+    let abandon = FailoverStep::Abandon { id: id(1), decided_there: true };
+    let give_up = FailoverStep::Resolve { id: id(2), keep: Side::There };
+    for mut bench in recovered() {
+        let answer = bench.run(obey(abandon.clone())).map_err(|refusal| refusal.code);
+        assert_eq!(answer, Err(ONLY_FROM_AWAY.to_owned()), "the suspect site has stopped the VM");
+
+        reverse(&mut bench, 1);
+        let mut recovering = bench.state.clone();
+        recovering.unknown_rights.put(it(), UnknownRight { since: UnixMillis(1), lost_run: false, decided: None });
+        let right = Right::Taken { id: id(2), order: recovering.applied, point: POINT };
+        assert!(recovering.check_obeyed(it(), &FailoverStep::Learn { right }).is_err());
+
+        bench.ok(rival(2, Some(id(1))));
+        assert_eq!(bench.refused(obey(give_up.clone())), ONLY_FROM_AWAY);
+        assert_eq!(bench.refused(returns(2, Some(id(1)), true)), "not_yielded");
+
+        // An operator here can still choose that site's branch.
+        bench.ok(step(give_up.clone()));
+        bench.ok(obey(give_up.clone()));
+        bench.ok(step(FailoverStep::Yielded { id: id(2) }));
+        bench.ok(returns(2, Some(id(1)), true));
+        assert!(!bench.state.is_recovered(it()));
+    }
+    by_run(RunOptions::default()).ok(obey(abandon));
+}
+
+#[test]
+fn a_branch_that_a_suspect_site_never_drops_holds_the_vm_only_until_it_is_chosen() {
+    let mut bench = recovered().remove(0);
+    reverse(&mut bench, 1);
+    bench.ok(rival(2, Some(id(1))));
+    assert!(bench.state.is_locked(it()));
+    assert_eq!(bench.refused(Command::Disable(it())), "branched");
+    bench.ok(step(FailoverStep::Resolve { id: id(2), keep: Side::Here }));
+    assert!(!bench.state.is_locked(it()));
+    bench.ok(Command::Disable(it()));
+}
+
+#[test]
+fn a_primary_goes_back_to_an_older_point_and_keeps_its_right_and_its_lineage() {
+    let mut bench = by_run(RunOptions::default());
+    reverse(&mut bench, 1);
+    bench.ok(history(HistoryStep::Test { id: id(9), point: POINT, node: R1 }));
+    assert_eq!(bench.refused(rewind(2)), "test_running");
+    bench.ok(step(FailoverStep::EndTest { id: id(9) }));
+
+    bench.ok(rewind(2));
+    assert_eq!((bench.state.vm(it()).phase(), bench.state.rewinds_to(it())), (Phase::Returning, Some(POINT)));
+    assert_eq!(bench.refused(Command::RemoveReplica { vm: it(), primary: Some(cap('p')) }), "failed_over");
+    assert_eq!(State::from_archive(&bench.state.archive().unwrap()).unwrap().site, bench.state.site);
+    bench.ok(step(FailoverStep::Returned { id: id(2) }));
+    assert!(bench.state.may_run(it()) && bench.state.is_recovered(it()));
+
+    // That point was bad, too.
+    bench.ok(rewind(3));
+    bench.ok(step(FailoverStep::Withdrawn { id: id(2) }));
+    assert_eq!(bench.state.vm(it()).promotion.map(|promotion| promotion.id), Some(id(3)));
+    assert!(bench.state.may_run(it()));
+    reverse(&mut bench, 3);
+    assert_eq!((bench.state.lineage(it()), bench.state.is_recovered(it())), (Some(id(1)), true));
+    assert!(bench.state.site.rewinds.is_empty());
+}
+
+#[test]
+fn a_point_is_dated_once_and_only_by_its_holder() {
+    let mut bench = replica();
+    let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });
+    let dated = |holder, point, at, drop| {
+        site(SiteChange::Dated(
+            Form,
+            holder,
+            vec![Dating { vm: it(), epoch, add: vec![(point, UnixMillis(at))], drop }],
+        ))
+    };
+    bench.ok(dated(MemberId::from_number(77), POINT, 1, vec![]));
+    assert_eq!(bench.state.site.dates_of(it()), None);
+    bench.ok(dated(R1, POINT, 5, vec![]));
+    bench.ok(dated(R1, POINT, 2, vec![]));
+    assert_eq!(bench.state.site.dates_of(it()).unwrap(), [(POINT, UnixMillis(5))]);
+    bench.ok(dated(R1, other, 9, vec![POINT.sequence]));
+    assert_eq!(bench.state.site.dates_of(it()).unwrap(), [(other, UnixMillis(9))]);
+}

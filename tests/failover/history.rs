@@ -1,0 +1,97 @@
+//! A VM's history in every phase, and a suspect site that tries to touch the VM that was recovered from it.
+
+use landfall_kit::process::{Cluster, eventually};
+use serde_json::Value;
+
+use crate::site::{sites, until};
+use crate::stage::{
+    LONG, P_CAP, WORK, at_step, enable, failover, goes_on, guests, is, points, records_of_point, refused, run_images,
+    runs, status, workload,
+};
+
+/// Both sites with the workload replicated, and its first point, which is kept.
+fn with_kept_point() -> (Cluster, Cluster, Value) {
+    let (r, p) = sites(&["r1"], "minute_ms = 20000");
+    workload("").create_in(&p.first().vm_path()).unwrap();
+    runs(p.first());
+    r.first().cli(["settings", "set", "keep_days=35"]);
+    enable(&p, &["--timeout", "55s"]);
+    let kept = |points: &Value| points.as_array().unwrap().iter().find(|one| one["kept_at"].is_string()).cloned();
+    let listed = until(r.first(), &["point", "list", WORK], "a kept point", |points| kept(points).is_some());
+    goes_on(r.first());
+    (r, p, kept(&listed).unwrap())
+}
+
+#[test]
+fn a_vm_that_its_primary_has_moved_here_is_read_drilled_and_started_as_it_was() {
+    let (r, p, kept) = with_kept_point();
+    let (r1, p1) = (r.first(), p.first());
+    let (number, before) = (kept["point"].as_u64().unwrap(), kept["kept_at"].as_str().unwrap());
+    let (point, content) = (number.to_string(), records_of_point(&r, number));
+    std::fs::remove_dir_all(r.folder().join(format!("point-{number}"))).unwrap();
+    p1.cli(["site", "failover", P_CAP, "--yes"]);
+    is(r1, "primary");
+    until(r1, &["site", "status", "last"], "the move to end", |run| run["state"] == "succeeded");
+
+    assert!(points(r1).unwrap().contains(&number));
+    assert_eq!(records_of_point(&r, number), content);
+    assert!(r1.cli(["point", "verify", WORK, "--point", &point, "--wait"])["verified_at"].is_string());
+    assert_eq!(r1.try_cli(["point", "verify", WORK]).unwrap_err().code, "no_replica", "its newest point is old");
+
+    assert_eq!(failover(r1, &["test", WORK, "--point", &point, "--timeout", "50s"]).unwrap()["point"], number);
+    failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
+    assert_eq!(r1.cli(["site", "drill", "--before", before])["vms"][0]["point"], number);
+    eventually(LONG, "the tests to leave nothing", || run_images(r1, "test").is_empty() && guests(r1) == 1);
+
+    let night = r1.call(["site", "failover", P_CAP, "--before", before, "--yes", "-o", "json"]);
+    assert!(night.code == Some(1) && night.stderr.contains(&format!("--point {number} --force")), "{night}");
+    refused(r1, &["unplanned", WORK, "--point", &point, "--yes"], "runs_here");
+    let again = ["unplanned", WORK, "--point", &point, "--force", "--yes", "--timeout", "55s"];
+    let begun = failover(r1, &again).unwrap();
+    assert_eq!((&begun["point"], &begun["right_to_run"]), (&kept["point"], &true.into()), "{begun}");
+    assert_eq!(begun["branches"].as_array().unwrap().len(), 1, "what it had written is kept");
+    refused(r1, &again, "failed_over");
+    assert_eq!((guests(r1), guests(p1)), (1, 0));
+
+    eventually(LONG, "home to be refused", || {
+        p1.try_cli(["site", "failback", "--yes"]).unwrap_err().code == "only_from_away"
+    });
+    r1.cli(["site", "failback", "--yes"]);
+    is(p1, "primary");
+    goes_on(r1);
+    assert_eq!((guests(r1), guests(p1)), (0, 1));
+}
+
+#[test]
+fn a_suspect_site_cannot_stop_the_recovered_vm_before_or_after_the_reversal() {
+    let (r, p, kept) = with_kept_point();
+    let (r1, p1) = (r.first(), p.first());
+    let keep_here = ["resolve", WORK, "--keep", "here", "--yes", "--timeout", "50s"];
+    failover(r1, &["unplanned", WORK, "--force", "--yes", "--timeout", "50s"]).unwrap();
+    failover(r1, &["complete", WORK]).unwrap();
+    at_step(p1, "branched");
+    let guest = r1.family().with_argument("write");
+    refused(p1, &keep_here, "only_from_away");
+
+    // It decides while it cannot be told so, and its agent asks later.
+    r1.kill_agent();
+    failover(p1, &keep_here[..5]).unwrap();
+    r1.start();
+    r1.wait_ready();
+    until(p1, &["failover", "status", WORK], "its choice to be open again", |is| is["branch"]["keep"].is_null());
+
+    // An older point can be tested beside the VM.
+    failover(r1, &["test", WORK, "--point", &kept["point"].to_string(), "--timeout", "50s"]).unwrap();
+    failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
+
+    failover(r1, &keep_here).unwrap();
+    failover(r1, &["reverse", WORK, "--timeout", "50s"]).unwrap();
+    goes_on(p1);
+    failover(p1, &["unplanned", WORK, "--force", "--yes", "--timeout", "50s"]).unwrap();
+    at_step(r1, "branched");
+    refused(p1, &keep_here, "only_from_away");
+    failover(p1, &["complete", WORK]).unwrap();
+    refused(p1, &["reverse", WORK], "only_from_away");
+    assert!(status(r1)["branch"]["keep"].is_null());
+    eventually(LONG, "the same process alone", || r1.family().with_argument("write") == guest);
+}
