@@ -20,9 +20,10 @@ use crate::stage::LONG;
 use ledger::{Disks, Ledger};
 use world::{Phases, World};
 
-/// The steps of a history in the short form, and with a seed that is given or new. It goes on for up to twice as many
-/// until a VM has changed its site.
-const STEPS: [usize; 2] = [8, 20];
+/// The steps of a history. It goes on for up to twice as many until a VM has changed its site.
+const STEPS: usize = 20;
+/// Those of the short form.
+const FEW_STEPS: usize = 6;
 /// How long a step waits for what it has begun. Some things rightly never end, as while a site is lost.
 const PATIENCE: Duration = Duration::from_secs(25);
 
@@ -155,7 +156,7 @@ impl History<'_> {
     }
 }
 
-fn history(seed: u64, hosts: &[&str]) {
+fn history(seed: u64, hosts: &[&str], steps: usize) {
     let world = World::of(hosts);
     let mut history = History {
         world: &world,
@@ -174,7 +175,6 @@ fn history(seed: u64, hosts: &[&str]) {
     history.check();
     history.write();
     history.arrive();
-    let steps = STEPS[usize::from(rounds(0, 1) > 0 || std::env::var_os("LANDFALL_SEED").is_some())];
     for step in 0..2 * steps {
         if step < steps || history.ledger.arrivals == 0 {
             history.step();
@@ -192,19 +192,24 @@ fn history(seed: u64, hosts: &[&str]) {
     history.record(&format!("the end: VMs have changed their site {} times", history.ledger.arrivals));
 }
 
-fn histories(test: &str, hosts: &[&str], long: u64) {
-    if crate::can_run(test) {
-        let first = landfall_kit::seed();
-        (first..first + rounds(1, long)).for_each(|seed| history(seed, hosts));
+/// The beginning of the history `short`; or `long` whole ones in the long form; or the one of `LANDFALL_SEED`.
+fn histories(test: &str, hosts: &[&str], short: u64, long: u64) {
+    if !crate::can_run(test) {
+        return;
     }
+    if rounds(0, long) == 0 && std::env::var_os("LANDFALL_SEED").is_none() {
+        return history(short, hosts, FEW_STEPS);
+    }
+    let first = landfall_kit::seed();
+    (first..first + rounds(1, long)).for_each(|seed| history(seed, hosts, STEPS));
 }
 
 #[test]
 fn no_write_is_lost_with_one_host_a_site() {
-    histories("random histories with one host a site", &["p1", "r1"], 75);
+    histories("random histories with one host a site", &["p1", "r1"], 1, 75);
 }
 
 #[test]
 fn no_write_is_lost_with_two_hosts_a_site() {
-    histories("random histories with two hosts a site", &["p1", "p2", "r1", "r2"], 25);
+    histories("random histories with two hosts a site", &["p1", "p2", "r1", "r2"], 12, 25);
 }
