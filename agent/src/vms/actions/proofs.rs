@@ -121,7 +121,11 @@ pub(crate) async fn prove(
     let deadline = wait.map(|wait| Instant::now() + wait.duration());
     let mut begin = true;
     loop {
-        let figures = ask(control, vm, member, point, begin).await?;
+        let figures = match ask(control, vm, member, point, begin).await {
+            // A node remembers one reading of a VM, and its weekly one may have followed ours since we last asked.
+            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(control, vm, member, point, true).await?,
+            figures => figures?,
+        };
         if is_read(&figures) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
             return Ok(figures);
         }
