@@ -45,6 +45,7 @@ impl Drop for History<'_> {
         if std::thread::panicking() {
             eprintln!("\n=== LANDFALL_SEED={} has taken these steps\n{}", self.seed, self.steps.join("\n"));
             eprintln!("=== the VMs, and the files of replicas\n{:#?}\n{}", self.phases, self.world.listing());
+            self.world.panics().iter().for_each(|panic| eprintln!("=== an agent has panicked\n{panic}"));
         }
     }
 }
@@ -76,6 +77,7 @@ impl History<'_> {
 
     /// Holds the VMs that run, and all files, against the ledger.
     fn check(&mut self) {
+        assert!(self.world.panics().is_empty(), "an agent has panicked");
         // Once more if a VM has moved on while it was looked at.
         let (phases, running) = eventually(LONG, "the VMs to be readable", || {
             let phases = self.world.phases(self.up());

@@ -181,6 +181,16 @@ impl World {
         });
     }
 
+    /// The first panic of each agent that had one. The end of its log may show only what came of that.
+    pub fn panics(&self) -> Vec<String> {
+        let first = |host| {
+            let log = self.node(host).log();
+            let lines = log.lines().skip_while(|line| !line.contains(" panicked at "));
+            lines.take(20).map(str::to_owned).reduce(|text, line| text + "\n" + &line)
+        };
+        self.hosts().filter_map(first).collect()
+    }
+
     /// The images in all storages, for a failure's report.
     pub fn listing(&self) -> String {
         let of = |host| {
