@@ -3,8 +3,8 @@
 use landfall_api::shapes::next::Action;
 use landfall_proto::id::{Fingerprint, Position, Root, UnixMillis, VmId};
 use landfall_proto::model::{
-    AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverStep, Found, Frequency, HandOff, Member,
-    Outcome, Peer, PointName, PromotionId, PromotionState, Proposal, Rival, Side, Timing, VmSpec,
+    AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverStep, Found, Frequency, HandOff, Launch,
+    Member, Outcome, Peer, PointName, PromotionId, PromotionState, Proposal, Rival, Side, Timing, VmSpec,
 };
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -14,7 +14,7 @@ use crate::decide::failover::learned;
 use crate::decide::verb::{self, Choice};
 
 pub const VM: VmId = VmId(uuid::Uuid::from_u128(7));
-const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
+pub const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
 pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
@@ -45,6 +45,8 @@ fn founded(site: &str) -> State {
 #[derive(Clone)]
 pub struct Sites {
     pub states: [State; 2],
+    /// The VM that the methods are about.
+    pub vm: VmId,
     ids: u128,
     /// Whether one of them was recovered.
     pub recovered: bool,
@@ -64,8 +66,15 @@ impl Sites {
             commit(&mut states[at], Command::Pair { peer, ticket: None }).unwrap();
             commit(&mut states[at], Command::Authorize(entry)).unwrap();
         }
+        Self { states, vm: VM, ids: 0, recovered: false, decided: false }.and(VM, "web")
+    }
+
+    /// With one more VM that the first site replicates.
+    pub fn and(mut self, id: VmId, called: &str) -> Self {
+        let states = &mut self.states;
+        let launch = Launch { command: vec!["guest".to_owned()], images: vec![] };
         let disks = vec![DiskSpec { target: name("vda"), bytes: 1 << 30 }];
-        let vm = Box::new(VmSpec { id: VM, name: name("web"), disks, adapters: vec![], launch: Default::default() });
+        let vm = Box::new(VmSpec { id, name: name(called), disks, adapters: vec![], launch });
         let (frequency, recovery_points) = (Frequency::HalfMinute, 0);
         let place = Command::Place {
             vm: vm.clone(),
@@ -82,13 +91,13 @@ impl Sites {
             Command::Enable { vm, to, frequency, recovery_points, starts_at: None, limit: None, excluded, formats };
         commit(&mut states[0], enable).unwrap();
         commit(&mut states[1], place).unwrap();
-        let epoch = states[1].vm(VM).replica.unwrap().epoch;
-        commit(&mut states[1], Command::Acknowledged { vm: VM, epoch }).unwrap();
-        Self { states, ids: 0, recovered: false, decided: false }.settled()
+        let epoch = states[1].vm(id).replica.unwrap().epoch;
+        commit(&mut states[1], Command::Acknowledged { vm: id, epoch }).unwrap();
+        Self { vm: id, ..self }.settled()
     }
 
     fn step(&mut self, at: usize, step: FailoverStep) -> Result<Outcome, Refusal> {
-        commit(&mut self.states[at], Command::Failover { vm: VM, step: Box::new(step) })
+        commit(&mut self.states[at], Command::Failover { vm: self.vm, step: Box::new(step) })
     }
 
     /// Commits at `at` what the agent of the other site asks for; `None` if that is refused.
@@ -99,9 +108,9 @@ impl Sites {
 
     pub fn step_of(&self, at: usize, action: Action) -> Result<FailoverStep, Refusal> {
         let ((verb, keep), cap) = (action.request().unwrap(), self.states[at].cap().unwrap());
-        let right = self.states[1 - at].right_for(VM, cap);
+        let right = self.states[1 - at].right_for(self.vm, cap);
         let choice = Choice { point: Some(POINT), right, ..Choice::new(PromotionId(self.ids + 1), keep, false) };
-        verb::step(&self.states[at].vm(VM), verb, &choice)
+        verb::step(&self.states[at].vm(self.vm), verb, &choice)
     }
 
     /// An operator gives `action` at `at`, and both sites answer.
@@ -115,13 +124,14 @@ impl Sites {
         if action == Action::Reverse {
             self.blockers(at).into_iter().next().map_or(Ok(()), Err)?;
         }
-        let checked = self.states[at].check(VM, &step);
+        let checked = self.states[at].check(self.vm, &step);
         assert_eq!(checked, next.step(at, step).map(drop), "a dry run answers as the commit does");
         checked.map(|()| next)
     }
 
-    fn rival(&self, at: usize) -> Rival {
-        let (promotion, from) = (self.states[at].vm(VM).promotion.unwrap(), self.states[at].cap().unwrap().clone());
+    pub fn rival(&self, at: usize) -> Rival {
+        let (promotion, from) =
+            (self.states[at].vm(self.vm).promotion.unwrap(), self.states[at].cap().unwrap().clone());
         let (id, parent, since) = (promotion.id, promotion.parent, UnixMillis(0));
         Rival { id, parent, from, point: POINT, since, keep: None, yielded: false }
     }
@@ -129,32 +139,32 @@ impl Sites {
     /// What the other site has against a reversal at `at`. An old copy runs until it has given way.
     pub fn blockers(&self, at: usize) -> Vec<Refusal> {
         let (Rival { id, parent, from, .. }, there) = (self.rival(at), &self.states[1 - at]);
-        if there.vm(VM).replica.is_some() && there.lineage(VM) == Some(id) {
+        if there.vm(self.vm).replica.is_some() && there.lineage(self.vm) == Some(id) {
             return Vec::new();
         }
-        let is_branch = self.states[at].vm(VM).promotion.unwrap().order.is_none();
+        let is_branch = self.states[at].vm(self.vm).promotion.unwrap().order.is_none();
         let runs = |one: Refusal| match is_branch && Code::of(&one) == Some(Code::NotYielded) {
             true => Refusal { code: "primary_runs".to_owned(), ..one },
             false => one,
         };
-        there.return_blockers(VM, id, parent, &from).into_iter().map(runs).collect()
+        there.return_blockers(self.vm, id, parent, &from).into_iter().map(runs).collect()
     }
 
     /// Each thing that the agents of the site `at` can do next for a primary there.
     fn primary_moves(&self, at: usize) -> Vec<Option<Self>> {
         use FailoverStep::*;
-        let (there, vm, from) = (1 - at, self.states[at].vm(VM), self.states[at].cap().unwrap().clone());
+        let (there, vm, from) = (1 - at, self.states[at].vm(self.vm), self.states[at].cap().unwrap().clone());
         let mut moves = Vec::new();
         if let Some(primary) = vm.primary.filter(|primary| primary.sender.is_none()) {
             let (mut next, epoch) = (self.clone(), primary.sender_epoch);
-            let claim = Command::ClaimSender { vm: VM, member: Found::FOUNDER, epoch, down: false };
+            let claim = Command::ClaimSender { vm: self.vm, member: Found::FOUNDER, epoch, down: false };
             moves.push(commit(&mut next.states[at], claim).ok().map(|_| next));
         }
         if let Some(departure) = vm.departure {
-            let (id, order, replica) = (departure.id, departure.order, self.states[there].vm(VM).replica);
+            let (id, order, replica) = (departure.id, departure.order, self.states[there].vm(self.vm).replica);
             moves.push(match (departure.state, replica) {
                 // The last change set is refused while the replica is failed over.
-                (DepartureState::Preparing, _) if self.states[there].vm(VM).is_failed_over() => None,
+                (DepartureState::Preparing, _) if self.states[there].vm(self.vm).is_failed_over() => None,
                 (DepartureState::Preparing, _) => self.with(at, Release { id, point: POINT }),
                 (DepartureState::Released(_), Some(replica)) => {
                     self.with(there, Take { epoch: replica.epoch, id, order, from: from.clone(), point: POINT })
@@ -162,8 +172,8 @@ impl Sites {
                 (DepartureState::Recalling(_), _) => self.with(there, Decline { id, order, from: from.clone() }),
                 _ => None,
             });
-            let answer = self.states[there].hand_off(VM, &from, id, order);
-            let is_known = vm.is_released() && !self.states[there].is_right_unknown(VM) && answer != HandOff::Open;
+            let answer = self.states[there].hand_off(self.vm, &from, id, order);
+            let is_known = vm.is_released() && !self.states[there].is_right_unknown(self.vm) && answer != HandOff::Open;
             moves.push(learned(id, departure.state, answer).filter(|_| is_known).and_then(|step| self.with(at, step)));
         }
         if let Some(&Rival { id, keep, .. }) = vm.rival {
@@ -172,7 +182,7 @@ impl Sites {
                 Some(Side::Here) => self.with(there, Abandon { id, decided_there: true }),
                 None => None,
             });
-            moves.push(self.states[there].is_over(VM, id).then(|| self.with(at, Merged { id })).flatten());
+            moves.push(self.states[there].is_over(self.vm, id).then(|| self.with(at, Merged { id })).flatten());
         }
         moves
     }
@@ -180,7 +190,7 @@ impl Sites {
     /// The same for a replica there, and for a right that is unknown.
     fn replica_moves(&self, at: usize) -> Vec<Option<Self>> {
         use FailoverStep::*;
-        let (there, vm, from) = (1 - at, self.states[at].vm(VM), self.states[at].cap().unwrap().clone());
+        let (there, vm, from) = (1 - at, self.states[at].vm(self.vm), self.states[at].cap().unwrap().clone());
         let mut moves = vec![vm.returning.and_then(|back| self.with(at, Returned { id: back.id }))];
         if let Some(promotion) = vm.promotion {
             let (id, parent, branch) = (promotion.id, promotion.parent, promotion.order.is_none());
@@ -223,7 +233,7 @@ impl Sites {
 
     pub fn recover(&self, at: usize) -> Self {
         let mut next = Self { recovered: true, ..self.clone() };
-        let survivor = Survivor { member: Found::FOUNDER, points: [VM].into(), at: UnixMillis(1) };
+        let survivor = Survivor { member: Found::FOUNDER, points: [self.vm].into(), at: UnixMillis(1) };
         let index = (next.states[at].applied.number() & 0xffff) + 1;
         next.states[at].begin_next_incarnation(index, &survivor).unwrap();
         commit(&mut next.states[at], Command::Claim(Found::FOUNDER)).unwrap();
@@ -238,8 +248,8 @@ impl Sites {
             ids.iter().position(|known| *known == id)
         };
         let rows = [0, 1].map(|at| {
-            let (vm, there) = (self.states[at].vm(VM), &self.states[1 - at]);
-            let offer = |id, order| there.hand_off(VM, self.states[at].cap().unwrap(), id, order);
+            let (vm, there) = (self.states[at].vm(self.vm), &self.states[1 - at]);
+            let offer = |id, order| there.hand_off(self.vm, self.states[at].cap().unwrap(), id, order);
             format!(
                 "{:?}",
                 (

@@ -359,4 +359,10 @@ pub fn last_step(progress: &Progress) -> RunStep {
 }
 
 #[cfg(test)]
+mod halves_test;
+#[cfg(test)]
+mod operator_test;
+#[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod world_test;
