@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use landfall_proto::id::{DiskTarget, MemberId};
+use landfall_proto::id::{DiskTarget, MemberId, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
 use landfall_proto::model::{
-    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, Replica, VmSpec,
+    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, Replica, RunStep, SiteRun,
+    VmSpec,
 };
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use crate::decide::reason::CHECK_LOG;
@@ -30,6 +32,14 @@ pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
 pub fn wish_for(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
     let wish = wish(vm.departure?.state)?;
     Some(if wish == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { wish })
+}
+
+/// Whether the node that has shut `vm` down must not release it yet. A VM that has failed in its run waits for the
+/// cancel that follows: otherwise it would leave alone.
+pub fn is_held(state: &State, vm: VmId) -> bool {
+    let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
+    let mut leaving = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
+    state.site.holds_release(vm) || leaving.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
 }
 
 /// What the primary's cluster commits on an answer. An answer may be old: taken can become declined, never the reverse.

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
-use crate::decide::failover::{last_content, learned, obstacles, wish_for};
+use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_for};
 use crate::node::peers;
 use crate::node::question;
 use landfall_api::events::Happening;
@@ -114,15 +114,11 @@ impl Failover {
                 .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover"));
         };
         let Some(point) = point else { return Ok(()) };
-        if self.node.state().site.holds_release(vm) {
+        if is_held(&self.node.state(), vm) {
             self.step(vm, Step::Held, None);
             self.fault(vm, None);
             let mut states = self.node.consensus.watch_state();
-            drop(
-                states
-                    .wait_for(|state| !state.site.holds_release(vm) || state.vm(vm).departure != Some(departure))
-                    .await,
-            );
+            drop(states.wait_for(|state| !is_held(state, vm) || state.vm(vm).departure != Some(departure)).await);
         }
         if self.node.state().vm(vm).departure != Some(departure) {
             return Ok(());

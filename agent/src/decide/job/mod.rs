@@ -255,7 +255,9 @@ impl Job<'_> {
                 None,
             );
         }
-        if Step::of(&signs.step) != Some(Step::Stopped) {
+        // Once it is a primary, its node reports no step of a failover.
+        let is_off = vm.primary.is_some() && signs.running == Some(false);
+        if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
             return self.unless(row, signs.fault.as_ref(), FAULT_MINUTES);
         }
         let has_command = vm.spec().is_some_and(|spec| !spec.launch.command.is_empty());

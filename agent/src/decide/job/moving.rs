@@ -203,7 +203,9 @@ impl Job<'_> {
             Some(signs) if signs.is_sent && vm.primary.is_some() => {
                 advance(row, self.at(row, last_step(&row.progress)), None)
             }
-            Some(signs) => self.unless(row, signs.fault.as_ref(), SILENT_MINUTES),
+            Some(signs) => {
+                self.unless(row, signs.fault.clone().or(self.silence(FAULT_MINUTES)).as_ref(), SILENT_MINUTES)
+            }
             None => self.held_up(row, &node_silent(row), SILENT_MINUTES),
         }
     }

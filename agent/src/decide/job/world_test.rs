@@ -10,7 +10,7 @@ use landfall_proto::model::{
 use landfall_store::state::{Phase, Start as Starts};
 
 use super::*;
-use crate::decide::failover::{learned, wish_for};
+use crate::decide::failover::{is_held, learned, wish_for};
 use crate::decide::two_sites_test::{POINT, Sites, VM};
 
 pub const MINUTE: u64 = 60_000;
@@ -174,7 +174,7 @@ impl World {
                 _ if guest.runs => guest.runs = troubles.is_stubborn && number == 1,
                 _ if is_preparing && guest.done_for != Some(id) => guest.done_for = flows.then_some(id),
                 _ if is_preparing => {
-                    steps.extend((!here.site.holds_release(vm.id)).then_some((at, Release { id, point: POINT })))
+                    steps.extend((!is_held(&here, vm.id)).then_some((at, Release { id, point: POINT })))
                 }
                 _ if answer != HandOff::Open => {
                     steps.extend(learned(id, departure.state, answer).filter(|_| is_linked).map(|step| (at, step)));
