@@ -231,3 +231,29 @@ fn the_lock_of_a_vm_that_has_left_ends_with_its_replication() {
     fs::write(folder.join("vm.toml"), description).unwrap();
     eventually(LONG, "the old copy to start", || home.try_cli(["vm", "start", "db"]));
 }
+
+#[test]
+fn a_cancel_is_undone_from_its_branch() {
+    let (r, p) = sites(&["r1"], "minute_ms = 20000");
+    let (away, home) = (r.first(), p.first());
+    make(home, "db");
+    protect(home);
+    home.lose();
+    eventually(LONG, "db to be failed over", || away.try_cli(["failover", "unplanned", "db", "--yes", "--wait"]));
+    let written = write(away, "db");
+    away.cli(["failover", "cancel", "db", "--yes", "--wait"]);
+    let kept = branches(away, "db");
+    let branch = kept[0].as_str().unwrap();
+
+    let folder = away.folder().join("exported");
+    let export = || away.try_cli(["point", "export", "db", folder.to_str().unwrap(), "--branch", branch]);
+    assert_eq!(export().unwrap()["files"], json!([folder.join("vda.raw"), folder.join("vdb.raw")]));
+    assert!(fs::read(folder.join("vda.raw")).unwrap() == written);
+    assert_eq!(export().unwrap_err().code, "file_exists");
+
+    away.cli(["failover", "test", "db", "--branch", branch, "--wait"]);
+    assert!(fs::read(run_images(away, "test")[0].join("vda.raw")).unwrap() == written);
+    away.cli(["failover", "test", "db", "--stop", "--wait"]);
+    away.cli(["failover", "unplanned", "db", "--branch", branch, "--yes", "--wait"]);
+    assert!(fs::read(path_of(away, "db", 0)).unwrap() == written && branches(away, "db") == kept);
+}

@@ -1,15 +1,16 @@
-//! Removes a branch that is kept on this node.
+//! The branches that are kept on this node: removing one, exporting one, and starting from one.
 
 use std::path::PathBuf;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
-use landfall_replica::evidence::{Evidence, IN_USE};
-use landfall_replica::folder::branch::{described, remove_from};
+use landfall_proto::model::{PromotionId, Replica};
+use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
+use landfall_replica::folder::branch::{Branch, described, remove_from};
+use landfall_replica::folder::closing::Host;
 
-use super::ending::uses;
+use super::ending::{host, uses};
 use crate::keep::replicas::Replicas;
 use crate::node::blocking::blocking;
 
@@ -19,12 +20,45 @@ impl Replicas {
         self.node.config.storage.iter().map(|location| location.path.join(vm.to_string())).collect()
     }
 
+    async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+        let folders = self.folders(vm);
+        blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
+    }
+
+    /// A branch that no VM may be writing, with the replica that it belongs to.
+    async fn branch_at_rest(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
+        let branch = self.branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
+        let replica = self.history(vm).await?;
+        let host = host(&replica, uses(&self.node, vm).await);
+        blocking(move || {
+            branch.files.iter().try_for_each(|file| refuse_used(file, &host.uses, |by| matches!(by, User::Vm(..))))?;
+            Ok((branch, replica, host))
+        })
+        .await
+    }
+
+    /// Writes the disks of a branch as raw images into `folder`, and returns their paths.
+    pub async fn export_branch(&self, vm: VmId, id: PromotionId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
+        if !folder.is_absolute() {
+            return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
+        }
+        let _reading = self.read(vm);
+        let (branch, _, host) = self.branch_at_rest(vm, id).await?;
+        let files = blocking(move || branch.export(host.own_disks, &folder)).await?;
+        Ok(files.iter().map(|file| file.to_string_lossy().into_owned()).collect())
+    }
+
+    /// Has the test or failover `run`, which is about to be committed, begin with the disks of the branch `id`.
+    pub async fn begin_from(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
+        let (branch, replica, host) = self.branch_at_rest(vm, id).await?;
+        let store = self.store(&replica).await?.lock_owned().await;
+        blocking(move || store.begin_from(run, &branch, host.own_disks)).await
+    }
+
     /// Removes a branch of a VM from any storage location, at an operator's request; returns whether this node had it.
     /// With `look`, nothing is removed.
     pub async fn drop_branch(&self, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
-        let folders = self.folders(vm);
-        let found = move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id));
-        let Some(branch) = blocking(found).await? else { return Ok(false) };
+        let Some(branch) = self.branch(vm, id).await? else { return Ok(false) };
         if look {
             return Ok(true);
         }

@@ -109,7 +109,9 @@ impl Failover {
     pub(super) async fn finish_home(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         let own = match folder.own_disks()? {
-            None if !run.test && !folder.is_made() => self.decide_own_disks(run, folder).await?,
+            None if !run.test && !folder.is_made() && !folder.is_of_branch() => {
+                self.decide_own_disks(run, folder).await?
+            }
             decided => decided,
         };
         let Some(own) = own else { return Ok(()) };

@@ -148,7 +148,7 @@ impl Failover {
             }
             let now = self.node.state();
             self.reconcile_locks(&now);
-            self.reconcile_runs(&now);
+            let tests = self.reconcile_runs(&now);
             self.reconcile_given_up_runs(&now);
             self.reconcile_kept(&now);
             self.reconcile_departures(&now);
@@ -158,6 +158,8 @@ impl Failover {
             self.test_networks.retain(&now);
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
+            // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
+            self.bring_all_up(tests);
             self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover());
         }
     }

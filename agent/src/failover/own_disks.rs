@@ -146,6 +146,8 @@ impl Failover {
         stand_ins.retain(has);
         let fit = self.fit(spec, old, disks.clone(), Volumes::default()).await;
         let has_stand_ins = !stand_ins.is_empty() && (fit.is_ok() || is_libvirt(&spec.launch.command));
+        let snapshots = (fit.is_err() && is_libvirt(&spec.launch.command))
+            .then(|| "libvirt's snapshots of it, if it had any here, stay with the old images".to_owned());
         let images = fit.map_or_else(
             |why| from_replica(&why),
             |fit| {
@@ -153,6 +155,10 @@ impl Failover {
                 format!("its disks return to {} on {}", paths.join(", "), self.node.name)
             },
         );
-        Ok([images].into_iter().chain(has_stand_ins.then(|| regained(&stand_ins, "a branch"))).collect())
+        Ok([images]
+            .into_iter()
+            .chain(snapshots)
+            .chain(has_stand_ins.then(|| regained(&stand_ins, "a branch")))
+            .collect())
     }
 }

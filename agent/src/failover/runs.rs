@@ -78,7 +78,8 @@ pub(super) fn silent(what: &str) -> Refusal {
 }
 
 impl Failover {
-    pub(super) fn reconcile_runs(&self, state: &Arc<State>) {
+    /// Returns the tests that are still to be brought up.
+    pub(super) fn reconcile_runs(&self, state: &Arc<State>) -> Vec<Wanted> {
         let mut wanted = Vec::new();
         for vm in state.failovers() {
             let test = vm.test.filter(|test| test.node == self.node.me);
@@ -112,14 +113,17 @@ impl Failover {
             }
         }
         self.settled.lock().retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
-        for run in wanted {
-            let vm = run.replica.vm.id;
-            let settled = self.settled.lock().contains(&(run.id, run.completed));
-            if settled {
-                self.show(&run);
-            } else {
-                self.work(vm, |this| async move { this.bring_up(run).await });
-            }
+        let is_settled = |run: &Wanted| self.settled.lock().contains(&(run.id, run.completed));
+        let (settled, open): (Vec<Wanted>, Vec<Wanted>) = wanted.into_iter().partition(is_settled);
+        settled.iter().for_each(|run| self.show(run));
+        let (tests, failovers) = open.into_iter().partition(|run| run.test);
+        self.bring_all_up(failovers);
+        tests
+    }
+
+    pub(super) fn bring_all_up(&self, runs: Vec<Wanted>) {
+        for run in runs {
+            self.work(run.replica.vm.id, |this| async move { this.bring_up(run).await });
         }
     }
 
@@ -149,12 +153,13 @@ impl Failover {
         if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
         }
+        let is_compared = !folder.is_of_branch();
         let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
         let (mut guard, now) = (Arc::clone(&store).lock_owned().await, self.node.outside.clock.wall());
         blocking(move || {
             if all_raw {
                 // Every byte was compared with its hash while it was copied.
-                if let Some(entry) = guard.manifest().point(point.sequence).cloned() {
+                if let Some(entry) = guard.manifest().point(point.sequence).filter(|_| is_compared).cloned() {
                     let known = guard.damage_of(&entry);
                     guard.take_examined(&entry, now, &[], &known)?;
                 }

@@ -39,6 +39,12 @@ pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAns
             let (storage, points) = parts.replicas.former_points(vm).await?;
             JobAnswer::Former(Form, storage, points)
         }
+        JobRequest::ExportBranch(_, vm, id, folder) => {
+            JobAnswer::Notes(Form, parts.replicas.export_branch(vm, id, folder.into()).await?)
+        }
+        JobRequest::BeginFrom(_, vm, id, run) => {
+            parts.replicas.begin_from(vm, id, run).await.map(|()| JobAnswer::Notes(Form, Vec::new()))?
+        }
         JobRequest::Branches(_, vm) => JobAnswer::Branches(Form, parts.replicas.branches_of(vm).await?),
         _ => return Err(unknown_request()),
     }))

@@ -99,6 +99,10 @@ pub enum JobRequest {
     Branches(Form<5>, VmId),
     /// Which is the newest point of this replica that you have seen by this time?
     SeenBy(Form<5>, VmId, UnixMillis),
+    /// Write the disks of this branch of this VM into this folder.
+    ExportBranch(Form<5>, VmId, PromotionId, String),
+    /// The disks of this branch of this VM are those with which this test or failover begins.
+    BeginFrom(Form<5>, VmId, PromotionId, PromotionId),
 }
 
 /// A branch that a node keeps.
@@ -202,7 +206,7 @@ pub enum JobAnswer {
     Files(FoundFiles),
     /// To Choose and SeenBy: the point's number.
     Chosen(u64),
-    /// To OldImages: a sentence each.
+    /// To OldImages, a sentence each; to ExportBranch, the files; to BeginFrom, none.
     Notes(Form<5>, Vec<String>),
     /// To Former: where the points lie, and the points, oldest first.
     Former(Form<5>, StorageName, Vec<Point>),

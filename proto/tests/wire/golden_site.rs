@@ -128,7 +128,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 11] {
+fn job_requests() -> [JobRequest; 13] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         JobRequest::Signs(vec![vm()]),
@@ -142,6 +142,8 @@ fn job_requests() -> [JobRequest; 11] {
         JobRequest::Former(Form, vm()),
         JobRequest::Branches(Form, vm()),
         JobRequest::SeenBy(Form, vm(), UnixMillis(34)),
+        JobRequest::ExportBranch(Form, vm(), promotion_id(), "/srv/back".into()),
+        JobRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
     ]
 }
 

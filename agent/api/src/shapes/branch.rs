@@ -6,7 +6,7 @@ use landfall_proto::id::NodeName;
 use landfall_proto::message::site::KeptBranch;
 use serde::{Deserialize, Serialize};
 
-use super::Utc;
+use super::{Utc, WaitSeconds};
 
 /// A kept branch, as `failover status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,4 +30,28 @@ impl BranchStatus {
         let files = files.into_iter().map(Into::into).collect();
         Self { branch: id.to_string(), node, point, files, expires_at: expires_at.map(Into::into) }
     }
+}
+
+/// `point export --branch`: writes each disk of a branch as one raw image into a folder of the node that keeps it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BranchExport {
+    /// The branch, 32 hex digits.
+    pub branch: String,
+    /// The folder, absolute. It is created; an image that exists there is never overwritten.
+    pub dir: PathBuf,
+    /// How long to wait for another node.
+    #[serde(default)]
+    pub wait_seconds: Option<WaitSeconds>,
+}
+
+/// Its answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BranchExported {
+    /// The branch.
+    pub branch: String,
+    /// The node that has the images.
+    pub node: NodeName,
+    /// The images.
+    pub files: Vec<PathBuf>,
 }

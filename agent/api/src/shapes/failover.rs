@@ -58,7 +58,7 @@ pub struct FailoverRequest {
     /// The branch to keep, as the asked cluster calls it. For `resolve` only.
     #[serde(default)]
     pub keep: Option<Side>,
-    /// The branch to remove, 32 hex digits. For `discard` only.
+    /// A kept branch, 32 hex digits: `discard` removes it, `test` and `unplanned` start a copy of it instead of a point.
     #[serde(default)]
     pub branch: Option<String>,
     /// Only says what would be done.

@@ -8,7 +8,7 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
 use landfall_proto::model::Frequency;
 use serde::{Deserialize, Serialize};
 
-use super::branch::BranchStatus;
+use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::failure::ErrorBody;
 use super::next::Need;
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
@@ -49,6 +49,10 @@ pub trait SiteOperations: Send + Sync {
     async fn vm_history(&self, vm: VmSelector) -> Result<Vec<HistorySample>, Refusal>;
     /// Lists or copies a file of a guest out of a recovery point.
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal>;
+    /// Writes the disks of a branch as raw images.
+    async fn branch_export(&self, _vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
+        Err(Refusal::not_found("branch", &request.branch))
+    }
     /// The branches of a VM that the nodes of this site keep.
     async fn vm_branches(&self, _vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
         Ok(Vec::new())

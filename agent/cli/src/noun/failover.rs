@@ -32,6 +32,10 @@ pub(crate) enum Verb {
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT", conflicts_with = "stop")]
         point: Option<u64>,
+        /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
+        /// 0123456789abcdef0123456789abcdef
+        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "stop"])]
+        branch: Option<String>,
         /// Ends the test and removes what the copy wrote. --wait then waits at most 1m. Default: off.
         #[arg(long)]
         stop: bool,
@@ -65,6 +69,10 @@ pub(crate) enum Verb {
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT")]
         point: Option<u64>,
+        /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
+        /// 0123456789abcdef0123456789abcdef
+        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "verify_first"])]
+        branch: Option<String>,
         #[command(flatten)]
         sure: Confirmation,
         /// Fails over even if the point is damaged, or if the primary still runs, so that the VM runs twice. With
@@ -195,9 +203,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let wait_seconds = waiting.or(MINUTE);
             (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "ending the test")
         }
-        Verb::Test { vm, point, skip_verify, dry_run, waiting, .. } => {
+        Verb::Test { vm, point, branch, skip_verify, dry_run, waiting, .. } => {
             let wait_seconds = waiting.limit();
-            let request = FailoverRequest { point, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
+            let request =
+                FailoverRequest { point, branch, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
             (vm, request, "starting the test")
         }
         Verb::Planned { vm, sure, dry_run, waiting } => {
@@ -205,11 +214,20 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let request = FailoverRequest { yes, name, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
             (vm, request, "moving the VM")
         }
-        Verb::Unplanned { vm, point, sure, force, skip_verify, verify_first, dry_run, waiting } => {
+        Verb::Unplanned { vm, point, branch, sure, force, skip_verify, verify_first, dry_run, waiting } => {
             let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
-            let request =
-                FailoverRequest { point, name, yes, force, skip_verify, dry_run, wait_seconds, ..action.into() };
+            let request = FailoverRequest {
+                point,
+                branch,
+                name,
+                yes,
+                force,
+                skip_verify,
+                dry_run,
+                wait_seconds,
+                ..action.into()
+            };
             let request = if verify_first && !dry_run { verified(&vm, request, session).await? } else { request };
             (vm, request, "waiting for the VM to start")
         }

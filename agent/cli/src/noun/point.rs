@@ -10,9 +10,10 @@ use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
-use crate::table::{Facts, Table, ToText, joined, or_dash, word};
+use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::branch::{BranchExport, BranchExported};
 use landfall_api::shapes::point::{
     CopyProof, PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify,
     RANGES_LISTED,
@@ -35,6 +36,10 @@ pub(crate) enum Verb {
         /// The point, by its number in `point list`. Default: the newest. Example: --point 41
         #[arg(long, value_name = "POINT")]
         point: Option<u64>,
+        /// A branch instead of a point, as `failover status` shows it. No hash covers what a VM wrote there. Default:
+        /// none. Example: --branch 0123456789abcdef0123456789abcdef
+        #[arg(long, value_name = "ID", conflicts_with = "point")]
+        branch: Option<String>,
         /// How long to wait at most (s, m, h, d). Default: no limit. Example: --timeout 2h
         #[arg(long, value_name = "DURATION", value_parser = timeout)]
         timeout: Option<WaitSeconds>,
@@ -84,10 +89,24 @@ pub(crate) enum Verb {
     },
 }
 
+async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Session<'_>) -> Result<(), Ended> {
+    let path = route(&["vms", &vm.to_string(), "branches", "export"]);
+    let answer = session.ask_to_end(Method::POST, &path, Some(&request), request.wait_seconds, "exporting").await?;
+    if !session.prints_tables() {
+        return Ok(session.console().data(&answer.line())?);
+    }
+    let BranchExported { branch, node, files } = answer.shape()?;
+    let files: String = files.iter().map(|file| format!("  {}\n", printable(&file.to_string_lossy()))).collect();
+    Ok(session.console().data(format!("Branch {branch} of {vm} is exported on {node}:\n{files}").as_bytes())?)
+}
+
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List { vm } => session.read::<Vec<PointStatus>>(&route(&["vms", &vm.to_string(), "points"])).await,
-        Verb::Export { vm, point, timeout, dir } => {
+        Verb::Export { vm, branch: Some(branch), timeout, dir, .. } => {
+            export_branch(&vm, BranchExport { branch, dir: folder(&dir)?, wait_seconds: timeout }, session).await
+        }
+        Verb::Export { vm, point, timeout, dir, .. } => {
             let path = route(&["vms", &vm.to_string(), "points", "export"]);
             let request = PointExport { point, dir: folder(&dir)?, wait_seconds: timeout };
             let answer = session.ask_to_end(Method::POST, &path, Some(&request), timeout, "exporting").await?;

@@ -8,6 +8,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::PromotionId;
 
 use super::branch::set_expiry;
+use super::branch_disks::origin_file;
 use super::run::{IMAGES, files_in, is_record, run_name};
 use super::store::{ReplicaStore, list};
 use crate::evidence::{self, Data, IN_USE, USE_UNKNOWN, Uses};
@@ -74,7 +75,9 @@ impl ReplicaStore {
             (file, data)
         };
         let why = match evidence::decide(files_in(&folder)?.into_iter().map(with_data).collect(), &host.uses) {
-            Ok(evidence) => return self.end_run(id, &evidence).map(|()| None),
+            Ok(evidence) => {
+                return self.end_run(id, &evidence).and_then(|()| self.forget_origin(id, end)).map(|()| None);
+            }
             Err(why) => why,
         };
         // Another VM that has an image of it writes more than what was announced to go.
@@ -82,7 +85,12 @@ impl ReplicaStore {
             set_expiry(&folder, Some(*at))?;
         }
         self.retain_branch(id, [IN_USE, USE_UNKNOWN].contains(&why.code.as_str()))?;
-        Ok(Some(why))
+        self.forget_origin(id, end).map(|()| Some(why))
+    }
+
+    /// A run whose images were never made begins again.
+    fn forget_origin(&self, id: PromotionId, end: &End) -> Result<(), Refusal> {
+        if matches!(end, End::Unmade) { Ok(()) } else { durable::remove(&origin_file(self.layout(), id)) }
     }
 
     /// Ends every run that is no test. Returns those that stay as branches, and why.

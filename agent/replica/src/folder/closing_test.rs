@@ -133,3 +133,29 @@ fn the_images_of_a_test_stay_only_while_nobody_can_tell_who_uses_them() {
     assert!(site.image.exists() && branch.expired(WEEK, &unknown()).is_err());
     assert!(branch.expired(WEEK, &unused()).is_ok());
 }
+
+#[test]
+fn a_run_begins_with_a_copy_of_an_overlay_of_a_branch_and_never_without_it() {
+    let mut site = Site::new(false, false);
+    let mut write = std::process::Command::new("qemu-io");
+    if !write.args(["-c", "write -P 7 4k 4k"]).arg(&site.image).output().is_ok_and(|done| done.status.success()) {
+        return landfall_kit::say_skipped("a run from a branch", "it needs qemu-io");
+    }
+    let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
+    let exported = fs::read(&branch.export(&["machine"], &site._folder.path().join("out")).unwrap()[0]).unwrap();
+    assert!(exported[4096..8192] == [7; 4096]);
+    assert_eq!(branch.disks(&[]).unwrap_err().code, "branch_unusable", "a file that may be a snapshot");
+
+    let point = PointName { sequence: 1, root: site.store.manifest().points[0].root };
+    let [first, second] = [1, 2].map(|id| {
+        site.store.begin_from(PromotionId(id), &branch, &["machine"]).unwrap();
+        site.store.begin_run(PromotionId(id), point, false).unwrap()
+    });
+    first.make(&|_| false, &mut |_| Ok(())).unwrap();
+    assert!(site.store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
+    assert_eq!(second.make(&|_| false, &mut |_| Ok(())).unwrap_err().code, "branch_unusable");
+
+    site.store.close_run(PromotionId(1), &End::GaveWay, &Host { uses: unused(), own_disks: &[] }).unwrap();
+    let copy = described(site.store.folder()).remove(0).export(&[], &site._folder.path().join("again")).unwrap();
+    assert!(fs::read(&copy[0]).unwrap() == exported);
+}

@@ -94,12 +94,7 @@ impl PinnedPoint {
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let files: Vec<PathBuf> =
             self.entry.disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
-        if let Some(there) = files.iter().find(|file| file.exists()) {
-            let message = format!("{} already exists", quoted(&there.to_string_lossy()));
-            return Err(Refusal::new(Class::Refused, "file_exists", message)
-                .field("dir")
-                .remedy("export into another folder, or move the file away"));
-        }
+        refuse_existing(&files)?;
         let written = self.write_all(&files, progress).and_then(|report| {
             for file in &files {
                 durable::rename(&durable::temporary(file), file)?;
@@ -173,11 +168,19 @@ impl PinnedPoint {
     }
 }
 
+pub(super) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusal> {
+    let Some(there) = files.iter().find(|file| file.exists()) else { return Ok(()) };
+    let message = format!("{} already exists", quoted(&there.to_string_lossy()));
+    Err(Refusal::new(Class::Refused, "file_exists", message)
+        .field("dir")
+        .remedy("export into another folder, or move the file away"))
+}
+
 /// Takes a verified piece: its offset, and its bytes (`None` where it is zero).
 type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
 
 /// Writes the leaves of `data` that are not zero; returns how many bytes that were.
-fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {
+pub(super) fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {
     let mut written = 0;
     for (at, leaf) in data.chunks(LEAF_BYTES as usize).enumerate() {
         if !tree::is_zero(leaf) {

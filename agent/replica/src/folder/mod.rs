@@ -34,6 +34,7 @@ pub mod agreed;
 pub mod alike;
 pub mod base;
 pub mod branch;
+mod branch_disks;
 pub mod chain;
 mod check;
 pub mod closing;

@@ -8,6 +8,7 @@
 //!   run-<id>/network     what its adapters have, once that is decided
 //!   run-<id>/seed.img    what the guest is told of it
 //!   branch-<id>/         what was a run, of a branch that was not kept: see `branch`
+//!   origin-<id>          the branch with whose disks the run <id> begins: see `branch_disks`
 //!   taken-<id>           the disks of the VM that ran here until the promotion <id> are a point: see `closing`
 //! ```
 //!
@@ -25,6 +26,7 @@ use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::refusal::Class;
 
 use super::branch::{EXPIRES, branches_in};
+use super::branch_disks::{origin, origin_file};
 use super::chain;
 use super::export::PinnedPoint;
 use super::layout::Layout;
@@ -186,6 +188,7 @@ fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
 /// A run whose images are to be made, or are there.
 #[derive(Debug)]
 pub struct RunFolder {
+    id: PromotionId,
     point: PinnedPoint,
     folder: PathBuf,
     layout: Layout,
@@ -230,7 +233,7 @@ impl ReplicaStore {
             let pin = Some(Pin::new(&shared, vec![sequence], false));
             self.runs.insert(id, Held { test, pin });
         }
-        Ok(RunFolder { point: pinned, folder, layout })
+        Ok(RunFolder { id, point: pinned, folder, layout })
     }
 
     /// Lets go of the point of a run whose images do not need it.
@@ -322,6 +325,11 @@ impl RunFolder {
         self.folder.join("switch")
     }
 
+    /// Whether it begins with the disks of a branch.
+    pub fn is_of_branch(&self) -> bool {
+        origin_file(&self.layout, self.id).exists()
+    }
+
     /// Whether the images are there.
     pub fn is_made(&self) -> bool {
         self.folder.join(IMAGES).exists()
@@ -341,10 +349,14 @@ impl RunFolder {
         remove_folder(&making)?;
         fs::create_dir(&making).map_err(|error| fault("create", &making, &error))?;
         let (own, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
+        let origin = origin(&self.layout, self.id)?;
         for disk in self.point.entry().disks.iter().filter(|disk| !own.contains(&disk.target)) {
             let raw = raw(&disk.target);
             let path = image_in(&making, &disk.target, raw);
-            if raw {
+            let mut copied = |bytes| progress(done + bytes);
+            if origin.as_ref().map_or(Ok(false), |branch| branch.copy_disk(&disk.target, &path, &mut copied))? {
+                done += disk.bytes;
+            } else if raw {
                 self.point.write_raw(&disk.target, &path, &mut |bytes| progress(done + bytes))?;
                 done += disk.bytes;
             } else {

@@ -42,13 +42,13 @@ pub(crate) async fn discard(control: &Parts, vm: VmId, branch: Option<&str>) -> 
     Err(unknown(id))
 }
 
-fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
+pub(super) fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
     let remedy = "give a branch that `landfall failover status VM` shows, 32 hex digits";
     let text = branch.ok_or_else(|| Refusal::invalid("branch", "", remedy))?;
     text.parse().map_err(|_| Refusal::invalid("branch", text, remedy))
 }
 
-fn unknown(id: PromotionId) -> Refusal {
+pub(super) fn unknown(id: PromotionId) -> Refusal {
     Refusal::new(Class::NotFound, "no_branch", format!("no node of this cluster that answers has branch {id}"))
         .field("branch")
         .remedy("`landfall failover status VM` shows the branches; run the command in the cluster that has the branch")

@@ -15,6 +15,7 @@ use landfall_store::State;
 use landfall_store::state::FILLED_BY;
 use tokio::time::timeout;
 
+use super::branches;
 use super::network;
 use super::planned;
 use super::proofs::START_FIRST_SECONDS;
@@ -55,13 +56,25 @@ struct Prepared {
     is_recovery: bool,
 }
 
+impl Prepared {
+    /// The node that would start `vm`.
+    fn node(&self, state: &State, vm: VmId) -> Option<MemberId> {
+        self.older.as_ref().or(state.replicas.get(&vm)).map(|replica| replica.holder)
+    }
+}
+
 /// One verb.
 pub async fn verb(control: &Parts, vm: &VmSelector, mut request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
     let id = resolve(&control.node, vm).await?;
+    let branch = branches::choose(control, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
         request.point = choose_newest(control, id, request.action, request.force).await;
     }
-    let prepared = prepare(control, id, &request).await;
+    let mut prepared = prepare(control, id, &request).await;
+    if let Some(branch) = &branch {
+        prepared.plan.steps.insert(0, branch.step());
+        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&control.node.state(), id)).err());
+    }
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
         for blocker in blockers {
@@ -69,7 +82,7 @@ pub async fn verb(control: &Parts, vm: &VmSelector, mut request: FailoverRequest
         }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    match carry_out(control, id, &request, prepared).await {
+    match carry_out(control, id, &request, prepared, branch).await {
         Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(control, id).await))),
         Err(refusal) => Err(advised(control, id, request.action, refusal).await),
     }
@@ -100,7 +113,13 @@ async fn advised(control: &Parts, vm: VmId, action: FailoverAction, refusal: Ref
     refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
 }
 
-async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepared: Prepared) -> Result<(), Refusal> {
+async fn carry_out(
+    control: &Parts,
+    id: VmId,
+    request: &FailoverRequest,
+    prepared: Prepared,
+    branch: Option<branches::Kept>,
+) -> Result<(), Refusal> {
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
@@ -115,6 +134,11 @@ async fn carry_out(control: &Parts, id: VmId, request: &FailoverRequest, prepare
     // Read the state again: the verification may have moved the replica to another node.
     let state = control.node.state();
     let (step, instead) = history::step(&state, id, request.action, &prepared)?;
+    if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
+    {
+        branch.refuse_elsewhere(id, prepared.node(&state, id))?;
+        branch.begin(control, id, *run).await?;
+    }
     if matches!(step, FailoverStep::Start { .. }) {
         super::resolving::ask_to_give_up(control, &state, id).await?;
     }

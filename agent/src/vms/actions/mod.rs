@@ -1,6 +1,7 @@
 //! What an operator does to one VM: the checks, the plan and the commit of each command.
 
 pub(crate) mod adjusting;
+pub(crate) mod branches;
 pub(crate) mod cancelling;
 pub(crate) mod discarding;
 pub(crate) mod failover;

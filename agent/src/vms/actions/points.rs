@@ -21,7 +21,7 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::WaitSeconds;
 
 /// How long the export of a point may take by default: a terabyte at 100 MB/s.
-const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
+pub(super) const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
 pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
@@ -72,7 +72,7 @@ fn is_same(other: &Point, point: &Point) -> bool {
 }
 
 /// A VM whose replication has ended is known only by its UUID.
-async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+pub(super) async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
     match (resolve(&control.node, vm).await, vm.to_string().parse()) {
         (Err(_), Ok(id)) if !history::former(control, id).await.is_empty() => Ok(id),
         (resolved, _) => resolved,

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::{Answer, Api};
 use crate::server::ask::{Ask, Named, parse};
 use crate::shapes::Caller;
+use crate::shapes::branch::BranchExport;
 use crate::shapes::run::{RunCancel, RunStart};
 use crate::shapes::site::{BootSet, PointFiles, SiteProtect};
 
@@ -25,6 +26,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/v1/vms/{vm}/screenshot", get(vm_screenshot))
         .route("/v1/vms/{vm}/history", get(vm_history))
         .route("/v1/vms/{vm}/branches", get(vm_branches))
+        .route("/v1/vms/{vm}/branches/export", post(branch_export))
         .route("/v1/vms/{vm}/points/files", post(point_files))
 }
 
@@ -54,6 +56,7 @@ operations! {
     vm_screenshot(vm;);
     vm_history(vm;);
     vm_branches(vm;);
+    branch_export(vm; request: BranchExport);
     point_files(vm; request: PointFiles);
 }
 

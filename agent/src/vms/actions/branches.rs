@@ -1,0 +1,102 @@
+//! `--branch` for `point export`, `failover test` and `failover unplanned`: the node that keeps the branch does the work.
+
+use std::time::Duration;
+
+use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{JobAnswer, JobRequest};
+use landfall_proto::model::PromotionId;
+use landfall_proto::{Class, Refusal};
+
+use super::discarding::{named, unknown};
+use super::points::{self, EXPORT_DEADLINE, resolve_any};
+use crate::node::answers::mismatched;
+use crate::node::question;
+use crate::vms::parts::Parts;
+use crate::vms::status::history;
+
+/// How long a node may take to check a branch: it asks its VM service who uses the images.
+const BEGIN_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A branch, and the node that keeps it.
+pub(super) struct Kept {
+    id: PromotionId,
+    member: MemberId,
+    status: BranchStatus,
+}
+
+async fn find(parts: &Parts, vm: VmId, branch: &str) -> Result<Kept, Refusal> {
+    let id = named(Some(branch))?;
+    let status = history::branches(parts, vm).await.into_iter().find(|kept| kept.branch == id.to_string());
+    let status = status.ok_or_else(|| unknown(id))?;
+    let member = parts.node.state().member_named(&status.node).ok_or_else(|| unknown(id))?.id;
+    Ok(Kept { id, member, status })
+}
+
+/// Writes the disks of a branch as raw images on its node.
+pub async fn export(parts: &Parts, vm: &VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
+    let vm = resolve_any(parts, vm).await?;
+    let Kept { id, member, status } = find(parts, vm, &request.branch).await?;
+    let files = if member == parts.node.me {
+        parts.replicas.export_branch(vm, id, request.dir).await?
+    } else {
+        let asked = question::job(JobRequest::ExportBranch(Form, vm, id, request.dir.to_string_lossy().into_owned()));
+        let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
+        match asked.ask_member(&parts.node, member, deadline, "node_unreachable").await? {
+            JobAnswer::Notes(_, files) => files,
+            _ => return Err(mismatched(status.node.as_str())),
+        }
+    };
+    Ok(BranchExported { branch: status.branch, node: status.node, files: files.into_iter().map(Into::into).collect() })
+}
+
+/// The branch that a test or an unplanned failover names. The request gets the point that the branch is based on.
+pub(super) async fn choose(parts: &Parts, vm: VmId, request: &mut FailoverRequest) -> Result<Option<Kept>, Refusal> {
+    let starts = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
+    let Some(branch) = request.branch.as_deref().filter(|_| starts) else { return Ok(None) };
+    if let Some(point) = request.point {
+        return Err(Refusal::invalid("point", &point.to_string(), "give --point or --branch, not both"));
+    }
+    let kept = find(parts, vm, branch).await?;
+    // Images that are whole by themselves need a point only for the names of their disks.
+    let newest = async { Ok::<_, Refusal>(points::list(parts, &vm.into()).await?.pop().map(|point| point.point)) };
+    request.point = match kept.status.point {
+        None if parts.node.state().has_vm_itself(vm) => newest.await?,
+        base => base,
+    };
+    Ok(Some(kept))
+}
+
+impl Kept {
+    /// What the plan says of it.
+    pub(super) fn step(&self) -> String {
+        format!("copy the disks of branch {}, which stays as it is: they take the place of the point's", self.id)
+    }
+
+    /// Refused unless the branch lies on `member`, which would start the VM.
+    pub(super) fn refuse_elsewhere(&self, vm: VmId, member: Option<MemberId>) -> Result<(), Refusal> {
+        let Self { id, status, .. } = self;
+        if member.is_none_or(|member| member == self.member) {
+            return Ok(());
+        }
+        let message = format!("branch {id} lies on {}, but another node would start the VM", status.node);
+        let remedy = format!(
+            "move the replica there: `landfall vm move {vm} --to {}`; or `landfall point export {vm} DIR --branch {id}`",
+            status.node
+        );
+        Err(Refusal::new(Class::Refused, "other_node", message).field("branch").remedy(remedy))
+    }
+
+    /// Has its node begin the test or failover `run` with it.
+    pub(super) async fn begin(&self, parts: &Parts, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
+        if self.member == parts.node.me {
+            return parts.replicas.begin_from(vm, self.id, run).await;
+        }
+        let asked = question::job(JobRequest::BeginFrom(Form, vm, self.id, run));
+        asked.ask_member(&parts.node, self.member, BEGIN_DEADLINE, "node_unreachable").await.map(drop)
+    }
+}
