@@ -129,6 +129,9 @@ fn of_who_asks() -> Vec<Found> {
         line(TwinsUnheard, "R11", Agent, "decide::twins::tests::a_node_that_moves_or_comes_back_is_one_and_a_key_in_two_hands_is_two", "both go on"),
         line(OldFarewellKept, "R6", Store, "state::farewell::tests::the_other_cluster_is_to_be_told_until_it_was_or_the_vm_is_enabled_there_again", "an old report would end the new replication"),
         line(ForeignDefinitionTaken, "R14", Vm, "libvirt::replicas::definition::foreign_tests::no_foreign_path_program_or_socket_comes_through_in_a_test_a_failover_or_at_home", "FOREIGN"),
+        line(OverwrittenWithoutPoint, "R15", Replica, "folder::old_images::tests::an_image_whose_point_was_not_held_is_not_overwritten", "the image is overwritten"),
+        line(BaseImageOverwritten, "R15", Replica, "folder::old_images::tests::an_image_below_another_is_not_overwritten", "the image is overwritten"),
+        line(OtherOptionsWatched, "R16", Agent, "decide::job::tests::a_command_watches_a_run_only_if_it_asks_for_the_same", "it only watches the other run"),
         line(SuspectSiteObeyed, "R17", Store, "state::history::tests::a_suspect_site_neither_stops_nor_takes_a_recovered_vm", "the suspect site has stopped the VM"),
     ]
 }
