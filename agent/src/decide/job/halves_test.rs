@@ -294,7 +294,6 @@ fn a_failover_survives_every_blow_at_every_step() {
 }
 
 #[test]
-#[ignore = "a run waits for ever for the protection of a VM of which the other site has begun a branch"]
 fn a_failback_survives_every_blow_at_every_step() {
     explore(Opening::FailbackOfMove);
     explore(Opening::FailbackOfFailover);

@@ -200,6 +200,8 @@ impl Job<'_> {
         let vm = self.state.vm(row.vm);
         match self.signs.get(&row.vm) {
             _ if vm.primary.is_none() && vm.promotion.is_none() => self.fail(row, ended_otherwise(row)),
+            // Nothing is sent until an operator has chosen a branch.
+            _ if vm.rival.is_some() => self.fail(row, ended_otherwise(row)),
             Some(signs) if signs.is_sent && vm.primary.is_some() => {
                 advance(row, self.at(row, last_step(&row.progress)), None)
             }
