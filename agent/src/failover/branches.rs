@@ -20,7 +20,7 @@ impl Replicas {
         self.node.config.storage.iter().map(|location| location.path.join(vm.to_string())).collect()
     }
 
-    async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+    pub(super) async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
         let folders = self.folders(vm);
         blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
     }

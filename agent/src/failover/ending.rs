@@ -14,6 +14,7 @@ use landfall_replica::folder::closing::{End, Host};
 use landfall_replica::folder::run::has_failovers;
 use landfall_vm::libvirt::replicas::launching::is_libvirt;
 use landfall_vm::libvirt::replicas::{boot_disk, machine_disk};
+use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
 use super::runs::silent;
@@ -135,6 +136,10 @@ impl Failover {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&vm).filter(|_| !state.vm(vm).is_pinned()) else { return Ok(()) };
+        // One that is still here is stopped first, by `given_up`.
+        if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
+            return Ok(());
+        }
         let uses = uses(&self.node, vm).await?;
         self.close_failovers(replica, End::Left(Vec::new()), Ok(uses)).await
     }

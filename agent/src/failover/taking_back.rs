@@ -5,7 +5,6 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::model::FailoverStep;
-use landfall_replica::evidence::IN_USE;
 use landfall_replica::folder::closing::End;
 
 use super::Failover;
@@ -21,14 +20,14 @@ impl Failover {
         let service = self.node.vms.service()?;
         self.stop(service.as_ref(), vm).await?;
         self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
-        let until = expiry(&self.node);
-        let kept = self.close_run(&run.replica, id, if keep { End::GaveWay } else { End::Cancelled(until) }).await?;
+        let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };
+        self.close_run(&run.replica, id, end).await?;
+        let branch = self.replicas.branch(vm, id).await?;
         self.commit(vm, FailoverStep::Withdrawn { id }).await?;
-        let what = match kept {
+        let what = match branch.map(|branch| branch.expires_at) {
             None => String::new(),
-            Some(why) if why.code == IN_USE => format!(": what it wrote is kept as branch {id}, and {}", why.message),
-            Some(_) if keep => format!(": what it wrote is kept as branch {id}"),
-            Some(_) => format!(": what it wrote is kept as branch {id} until {}", Utc(until)),
+            Some(None) => format!(": what it wrote is kept as branch {id}"),
+            Some(Some(until)) => format!(": what it wrote is kept as branch {id} until {}", Utc(until)),
         };
         let message = format!("the failover of {} is cancelled{what}", run.replica.vm.name);
         self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));

@@ -81,8 +81,11 @@ impl ReplicaStore {
             Err(why) => why,
         };
         // Another VM that has an image of it writes more than what was announced to go.
-        if let (End::Test(at) | End::Cancelled(at), false) = (end, why.code == IN_USE) {
-            set_expiry(&folder, Some(*at))?;
+        if let (End::Test(at) | End::Cancelled(at), false) = (end, why.code == IN_USE)
+            && let Err(refusal) = set_expiry(&folder, Some(*at))
+        {
+            // A full storage must not keep the run from ending: only a branch can be discarded.
+            tracing::warn!(%id, %refusal, "a branch has no date, and stays until it is discarded");
         }
         self.retain_branch(id, [IN_USE, USE_UNKNOWN].contains(&why.code.as_str()))?;
         self.forget_origin(id, end).map(|()| Some(why))
