@@ -5,7 +5,7 @@ use landfall_proto::model::PointName;
 use super::super::branch::{Branch, described};
 use super::super::import::Import;
 use super::super::run::{has_failovers, tests_in};
-use super::super::test_primary::{Primary, VM};
+use super::super::test_primary::{Primary, VM, check_points, listed};
 use super::*;
 use crate::evidence::{FileUse, User};
 
@@ -158,4 +158,21 @@ fn a_run_begins_with_a_copy_of_an_overlay_of_a_branch_and_never_without_it() {
     site.store.close_run(PromotionId(1), &End::GaveWay, &Host { uses: unused(), own_disks: &[] }).unwrap();
     let copy = described(site.store.folder()).remove(0).export(&[], &site._folder.path().join("again")).unwrap();
     assert!(fs::read(&copy[0]).unwrap() == exported);
+}
+
+#[test]
+fn a_failover_that_becomes_final_leaves_a_test_its_point() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[300_032], 11);
+    let mut store = ReplicaStore::open(&folder.path().join("replica"), VM).unwrap();
+    store.set_recovery_points(4).unwrap();
+    for _ in 0..3 {
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+    }
+    let point = PointName { sequence: 1, root: store.manifest().points[0].root };
+    drop(store.begin_run(RUN, point, true).unwrap());
+    store.retain_only(3).unwrap();
+    assert_eq!(listed(&store), [1, 3]);
+    check_points(&store, &primary.history);
 }

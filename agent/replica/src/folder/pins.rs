@@ -185,6 +185,10 @@ impl Pin {
         &self.shared
     }
 
+    pub(super) fn keeps(&self, sequence: u64) -> bool {
+        self.sequences.contains(&sequence)
+    }
+
     /// Whether nothing new has come since this was made, and nothing comes.
     pub(super) fn still_freezes(&self) -> bool {
         self.freeze == Some(self.shared.held().thaws)

@@ -263,10 +263,16 @@ impl ReplicaStore {
         self.runs.keys().copied().collect()
     }
 
-    /// De-lists every other point but the retained ones: the failover to this one is final.
+    /// De-lists every other point but the retained ones and those below a test: the failover to this one is final.
     pub fn retain_only(&mut self, sequence: u64) -> Result<(), Refusal> {
         let shared = std::sync::Arc::clone(&self.shared);
-        let stays = |point: &PointEntry| point.sequence == sequence || shared.is_retained(point.sequence);
+        let is_tested = |point: &u64| {
+            self.runs.values().any(|held| held.test && held.pin.as_ref().is_some_and(|pin| pin.keeps(*point)))
+        };
+        let tested: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
+        let stays = |point: &PointEntry| {
+            point.sequence == sequence || shared.is_retained(point.sequence) || tested.contains(&point.sequence)
+        };
         if self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some() {
             return Ok(());
         }
