@@ -126,7 +126,8 @@ impl World {
     /// Gives the command that `failover status` calls due for a VM, if there is one.
     pub fn follow_vm(&mut self, at: usize, vm: VmId) -> Option<Result<(), Refusal>> {
         let (sites, state) = (self.about(vm), self.state(at));
-        let way_back = WayBack::matters(&state.vm(vm)).then(|| WayBack::of(sites.blockers(at))).unwrap_or_default();
+        let way_back =
+            if WayBack::matters(&state.vm(vm)) { WayBack::of(sites.blockers(at)) } else { WayBack::default() };
         let next = next_step(state, &state.vm(vm), &Observed { way_back, ..Observed::default() })?;
         let action =
             next.action.filter(|_| next.need == Need::Due && next.site == landfall_proto::model::Side::Here)?;
