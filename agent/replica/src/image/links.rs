@@ -1,6 +1,6 @@
 //! Which files an image needs beside itself, and which images need it.
 //!
-//! Unlike [`qcow2`](super::qcow2) this takes every image as it is, and follows every name: a file too many only keeps
+//! Unlike [`qcow2`] this takes every image as it is, and follows every name: a file too many only keeps
 //! something from being overwritten. Everything here blocks.
 
 use std::ffi::OsStr;
