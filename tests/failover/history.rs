@@ -43,14 +43,26 @@ fn a_vm_that_its_primary_has_moved_here_is_read_drilled_and_started_as_it_was() 
     assert_eq!(r1.cli(["site", "drill", "--before", before])["vms"][0]["point"], number);
     eventually(LONG, "the tests to leave nothing", || run_images(r1, "test").is_empty() && guests(r1) == 1);
 
-    let night = r1.call(["site", "failover", P_CAP, "--before", before, "--yes", "-o", "json"]);
-    assert!(night.code == Some(1) && night.stderr.contains(&format!("--point {number} --force")), "{night}");
     refused(r1, &["unplanned", WORK, "--point", &point, "--yes"], "runs_here");
-    let again = ["unplanned", WORK, "--point", &point, "--force", "--yes", "--timeout", "55s"];
-    let begun = failover(r1, &again).unwrap();
+    let night = ["site", "failover", P_CAP, "--before", before, "--yes"];
+    let plan = r1.call([&night[..], &["--dry-run"]].concat());
+    assert!(plan.stdout.contains("it is stopped first"), "{plan}");
+    assert_eq!(r1.cli(night)["vms"][0]["point"], number);
+    let begun = status(r1);
     assert_eq!((&begun["point"], &begun["right_to_run"]), (&kept["point"], &true.into()), "{begun}");
     assert_eq!(begun["branches"].as_array().unwrap().len(), 1, "what it had written is kept");
+    let again = ["unplanned", WORK, "--point", &point, "--force", "--yes", "--timeout", "55s"];
     refused(r1, &again, "failed_over");
+
+    // Once it is recovered, the same command does not undo its work.
+    failover(r1, &["reverse", WORK, "--timeout", "50s"]).unwrap();
+    goes_on(p1);
+    let repeated = r1.call(night);
+    assert!(
+        repeated.code == Some(1) && format!("{repeated}").contains(&format!("--point {number} --force")),
+        "{repeated}"
+    );
+    assert_eq!(failover(r1, &again).unwrap()["point"], number);
     assert_eq!((guests(r1), guests(p1)), (1, 0));
 
     eventually(LONG, "home to be refused", || {

@@ -57,7 +57,9 @@ pub fn speaker(command: &Command) -> Speaker {
         Command::Reshape(vm) => Speaker::Sender(vm.id),
         Command::RecordFormats { vm, .. } => Speaker::Sender(*vm),
         Command::Site(_, change) => match **change {
-            SiteChange::Advance { .. } | SiteChange::Release(_) | SiteChange::End(_) => Speaker::Owner,
+            SiteChange::Advance { .. } | SiteChange::GoBack(..) | SiteChange::Release(_) | SiteChange::End(_) => {
+                Speaker::Owner
+            }
             SiteChange::Profile(vm, _) => Speaker::Sender(vm),
             SiteChange::Arrived { vm, .. } | SiteChange::ExcludedAgain(_, vm, ..) => Speaker::Receiver(vm),
             SiteChange::Dated(_, member, _) => Speaker::Itself(member),
@@ -151,7 +153,7 @@ mod tests {
         Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived holder
         Site.Protect any     Site.Exempt any      Site.Boot any       Site.Plans any       Site.Unprotected any
         Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain holder
-        Site.Dated itself    Site.History any
+        Site.Dated itself    Site.History any     Site.GoBack owner
     ";
 
     /// The messages of a file of golden bytes.

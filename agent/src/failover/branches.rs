@@ -15,9 +15,8 @@ use crate::keep::replicas::Replicas;
 use crate::node::blocking::blocking;
 
 impl Replicas {
-    /// The folders that the replica of `vm` has or would have at the storage locations.
     pub(super) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
-        self.node.config.storage.iter().map(|location| location.path.join(vm.to_string())).collect()
+        self.folders_of(vm).into_iter().map(|(_, folder)| folder).collect()
     }
 
     pub(super) async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {

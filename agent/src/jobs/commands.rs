@@ -224,7 +224,8 @@ async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal>
 /// Why `--before` cannot hold: a VM is failed over already, from a later point.
 async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
-    for vm in run.taking_part().map(|row| state.vm(row.vm)) {
+    let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
+    for vm in staying.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
         let wanted = starting::point_of(parts, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {

@@ -10,14 +10,16 @@ use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::RunState;
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::{JobAnswer, JobRequest, Signs, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Command, FailoverStep, Goal, Progress, RunStep, RunVm, SiteChange, SiteRun};
+use landfall_proto::model::{Command, FailoverStep, Goal, HistoryStep, Progress, RunStep, RunVm, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{ask_node, ask_peer, commit, starting};
+use crate::decide::job::repeating::may_go_back;
 use crate::decide::job::{Job, Order, Other, last_step, node_of};
 use crate::decide::{dating, run_view};
 use crate::node::{question, sight};
@@ -211,7 +213,7 @@ impl Driver<'_> {
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
             }
             (Order::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
-            (Order::Start(_), Some(row)) => (row, Box::pin(self.start(state, run, row)).await?),
+            (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,
             (Order::Verify(_), Some(row)) => (row, (self.verify(state, row).await?, None)),
             (Order::Reverse(vm), Some(row)) => {
                 let promotion = state.vm(vm).promotion;
@@ -225,12 +227,7 @@ impl Driver<'_> {
         commit(node, SiteChange::Advance { run: number, vm, from, progress, step }).await
     }
 
-    async fn start(
-        &self,
-        state: &State,
-        run: &SiteRun,
-        row: &RunVm,
-    ) -> Result<(Progress, Option<FailoverStep>), Refusal> {
+    async fn start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
         let (node, vm, is_drill) = (&self.parts.node, row.vm, run.goal == Goal::Drill);
         let replica =
             starting::source(self.parts, state, vm).await.ok_or_else(|| crate::decide::verb::no_replica(vm))?;
@@ -242,12 +239,19 @@ impl Driver<'_> {
         let point =
             point.filter(|point| point.sequence >= planned).ok_or_else(|| starting::no_point(run.options.before))?;
         let skip_verify = is_drill || run.options.skip_verify;
-        let request = FailoverRequest { point: Some(point.sequence), skip_verify, ..action.into() };
-        let step = failover::step_of_run(self.parts, vm, &request).await?;
+        let force = may_go_back(state, run, vm);
+        let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
+        let (step, instead) = failover::step_of_run(self.parts, vm, &request).await?;
         let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
         let (taken_at, starting) =
             (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
-        Ok((Progress { node: holder, taken_at, ..starting }, Some(step)))
+        let progress = Box::new(Progress { node: holder, taken_at, ..starting });
+        Ok(match instead {
+            Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack(Form, self.number, vm, progress, rewind),
+            _ => {
+                SiteChange::Advance { run: self.number, vm, from: row.progress.step, progress, step: Some(step.into()) }
+            }
+        })
     }
 
     async fn verify(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {

@@ -115,7 +115,7 @@ async fn blockers(parts: &Parts, state: &State, row: &RunVm) -> Vec<Refusal> {
         Some(promotion) => {
             ask_to_keep(&parts.node, state, row.vm, promotion, true).await.unwrap_or_else(|silent| vec![silent])
         }
-        None => failover::blockers(parts, row.vm, FailoverAction::Planned).await,
+        None => failover::blockers(parts, row.vm, &FailoverAction::Planned.into()).await,
     };
     // The run stops an old copy that runs.
     let stays = found.into_iter().filter(|blocker| blocker.code != "primary_runs");

@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{JobAnswer, JobRequest, RunPlan};
-use landfall_proto::model::{Goal, PointName, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::Instant;
 
 use super::{ask_node, ask_peer};
-use crate::decide::job::repeating::{EXCEPTED, NO_MEMORY};
+use crate::decide::job::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
 use crate::decide::verb::runs_from_later;
 use crate::decide::{capacity, dating};
 use crate::node::{heard, question, sight};
+use crate::vms::actions::failover;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
@@ -116,6 +118,9 @@ pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, ove
         RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
         ask_own_site(parts, &state, &mut plan).await;
+        let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
+        let note = "it is at this site already: it is stopped first, and what it has written stays as a branch";
+        plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
     }
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
@@ -141,7 +146,7 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
             let why = refused("failed_over", "it is failed over".to_owned());
             leave_out(&mut row, why.remedy("--before drills one of its older points"));
         }
-        (Some(promotion), _) if run.goal == Goal::Failover => {
+        (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
             row.progress.point = Some(promotion.point);
             row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
         }
@@ -152,9 +157,11 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
         _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
         // Without an answer it waits for its node.
         _ => match point_of(parts, state, replica, before, None).await {
-            Ok(Some(point)) if run.goal == Goal::Failover && vm.primary.is_some() => {
-                row.progress.step = RunStep::Failed;
-                row.progress.fault = Some(runs_from_later(state, vm.id, point.sequence));
+            Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
+                match going_back(parts, state, run, vm.id, point).await {
+                    Ok(point) => take(state, &mut row, &point),
+                    Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
+                }
             }
             Ok(Some(point)) => choose(parts, state, &mut row, &point),
             Ok(None) => leave_out(&mut row, no_point(before)),
@@ -174,9 +181,37 @@ fn choose(parts: &Parts, state: &State, row: &mut RunVm, point: &Point) {
         leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
         row.progress.stays_off = true;
     } else {
-        (row.progress.point, row.progress.taken_at) =
-            (Some(PointName { sequence: point.sequence, root: point.root }), Some(taken_at));
+        take(state, row, point);
     }
+}
+
+fn take(state: &State, row: &mut RunVm, point: &Point) {
+    row.progress.point = Some(dating::name_of(point));
+    row.progress.taken_at = Some(dating::instant(state, row.vm, point));
+}
+
+/// The point of a VM that is at this site already. To leave it out would report success while its bad data runs on.
+async fn going_back(
+    parts: &Parts,
+    state: &State,
+    run: &SiteRun,
+    vm: VmId,
+    point: Option<Point>,
+) -> Result<Point, Refusal> {
+    let point = point.ok_or_else(|| no_point(run.options.before))?;
+    if !stops_first(state, vm, point.sequence) {
+        return Ok(point);
+    }
+    if !may_go_back(state, run, vm) {
+        return Err(runs_from_later(state, vm, point.sequence));
+    }
+    let request = FailoverRequest { point: Some(point.sequence), force: true, ..FailoverAction::Unplanned.into() };
+    failover::blockers(parts, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
+}
+
+/// Whether `vm` is at this site with a later content than that of the point `sequence`.
+fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
+    state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
 }
 
 /// Leaves out the VMs that would run twice.
@@ -196,11 +231,8 @@ async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
         return;
     }
     let (site, force) = (&site, plan.run.options.force);
-    let waiting = plan
-        .run
-        .vms
-        .iter_mut()
-        .filter(|row| row.progress.step == RunStep::Waiting && !state.vm(row.vm).is_failed_over());
+    let waiting =
+        plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
     let asked = waiting.map(|row| async { (ask_peer(node, site, &question::runs(row.vm), DEADLINE).await, row) });
     for (runs, row) in join_all(asked.collect::<Vec<_>>()).await {
         let note = match runs {

@@ -6,7 +6,7 @@ use super::plan::shorten;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::model::{
-    Boot, Dating, FailoverStep, HistoryStep, PointName, Profile, PromotionId, Protection, Proven, VmPlan,
+    Boot, Dating, FailoverStep, HistoryStep, PointName, Profile, PromotionId, Protection, Proven, Rewind, VmPlan,
 };
 use crate::refusal::Refusal;
 
@@ -290,4 +290,6 @@ pub enum SiteChange {
     Dated(Form<5>, MemberId, Vec<Dating>),
     /// A step of one VM.
     History(Form<5>, VmId, HistoryStep),
+    /// A VM that waits in this run goes back to an older point, and has this progress afterwards.
+    GoBack(Form<5>, u64, VmId, Box<Progress>, Box<Rewind>),
 }

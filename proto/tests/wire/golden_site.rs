@@ -89,19 +89,29 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::ExcludedAgain(Form, vm(), promotion_id(), vec!["vdb".parse().unwrap()]),
         SiteChange::Dated(Form, MemberId::from_number(3), vec![dating]),
         SiteChange::History(Form, vm(), HistoryStep::Reopen(promotion_id())),
+        SiteChange::GoBack(Form, 1, vm(), Box::default(), rewind()),
     ]
+}
+
+fn rewind() -> Box<Rewind> {
+    Box::new(Rewind {
+        id: promotion_id(),
+        point: point_name(),
+        loss: Loss { millis: 7, bytes: 4096 },
+        node: MemberId::from_number(3),
+        storage: "default".parse().unwrap(),
+        trust_group: "T".parse().unwrap(),
+    })
 }
 
 fn history_steps() -> [HistoryStep; 5] {
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
-    let (storage, trust_group) = ("default".parse().unwrap(), "T".parse().unwrap());
-    let loss = Loss { millis: 7, bytes: 4096 };
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
         HistoryStep::Obey(Box::new(FailoverStep::Abandon { id, decided_there: true })),
         HistoryStep::Reopen(id),
         HistoryStep::Test { id, point, node },
-        HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })),
+        HistoryStep::Rewind(rewind()),
     ]
 }
 

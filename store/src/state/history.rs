@@ -21,8 +21,8 @@ use crate::limits;
 pub(super) struct Rewinding {
     /// The failover that begins once the VM has stopped.
     next: Option<Rewind>,
-    /// The lineage under which the other site keeps its replica, if the VM was a primary here. The right to run stays
-    /// here, and the other site sees only that the content has changed.
+    /// The lineage under which the other site keeps its replica, if the VM was to be a primary here. The right to run
+    /// stays here, and the other site sees only that the content has changed.
     under: Option<PromotionId>,
 }
 
@@ -77,19 +77,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Answer {
+    pub(super) fn rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Answer {
         self.refuse_unknown(vm)?;
         self.refuse_tested(vm)?;
-        let under = match self.promotions.get(&vm).map(|promotion| promotion.state) {
-            // The other site may be its replica's already, or not: neither lineage is certain.
-            Some(PromotionState::Reversing) => {
-                let message = format!("the replication of VM {vm} is being reversed");
-                let remedy = format!("repeat the command once `landfall failover status {vm}` shows that this is done");
-                return Err(refused("reversing", message, remedy));
-            }
-            Some(_) => {
+        let under = match self.promotions.get(&vm).map(|promotion| (promotion.id, promotion.state)) {
+            Some((id, state)) => {
                 self.set_promotion(vm, PromotionState::Abandoning)?;
-                self.rewound_under(vm)
+                // The other site has agreed to keep its replica under that failover, and may do so already.
+                self.rewound_under(vm).or((state == PromotionState::Reversing).then_some(id))
             }
             None => Some(self.make_own_replica(entry, vm, rewind)?),
         };

@@ -157,6 +157,44 @@ fn a_primary_goes_back_to_an_older_point_and_keeps_its_right_and_its_lineage() {
 }
 
 #[test]
+fn a_reversal_that_the_other_site_never_answers_keeps_no_point_out_of_reach() {
+    let mut bench = by_run(RunOptions::default());
+    bench.ok(step(FailoverStep::Complete { id: id(1) }));
+    bench.ok(step(FailoverStep::Reverse { id: id(1) }));
+    bench.ok(rewind(2));
+    assert_eq!(bench.refused(step(FailoverStep::Reversed { id: id(1) })), "not_reversing", "a late answer");
+    bench.ok(step(FailoverStep::Withdrawn { id: id(1) }));
+    assert!(bench.state.may_run(it()) && bench.state.is_recovered(it()));
+    reverse(&mut bench, 2);
+    assert_eq!(bench.state.lineage(it()), Some(id(1)), "the other site knows no other one");
+}
+
+#[test]
+fn a_run_takes_a_vm_back_once_and_not_after_its_cancel() {
+    let go_back = |run, number| {
+        let Command::Site(_, change) = rewind(number) else { unreachable!() };
+        let SiteChange::History(_, _, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
+        let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
+        site(SiteChange::GoBack(Form, run, it(), progress, rewind))
+    };
+    let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
+    let mut bench = by_run(RunOptions::default());
+    reverse(&mut bench, 1);
+    bench.ok(begin(Goal::Failover, 101, before));
+    bench.ok(site(SiteChange::Cancel(2, None)));
+    assert_eq!(bench.refused(go_back(2, 2)), "run_moved_on");
+    assert_eq!(bench.state.rewinds_to(it()), None);
+    bench.ok(site(SiteChange::End(2)));
+
+    bench.ok(begin(Goal::Failover, 102, before));
+    bench.ok(go_back(3, 2));
+    assert_eq!(bench.refused(go_back(3, 3)), "run_moved_on");
+    bench.ok(step(FailoverStep::Returned { id: id(2) }));
+    assert_eq!(bench.state.vm(it()).promotion.map(|promotion| promotion.id), Some(id(2)));
+    assert_eq!(bench.state.site.run_of(it()).unwrap().1.progress.failover, Some(id(2)));
+}
+
+#[test]
 fn a_point_is_dated_once_and_only_by_its_holder() {
     let mut bench = replica();
     let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });

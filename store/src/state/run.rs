@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
-    Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, RunStep, RunVm, SiteRun,
+    Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -189,6 +189,24 @@ impl State {
             row.progress = progress;
         }
         Ok(())
+    }
+
+    /// Begins the failover of a VM that is at this site already, in one entry with its progress.
+    pub(super) fn go_back(
+        &mut self,
+        entry: Entry,
+        number: u64,
+        vm: VmId,
+        progress: &Progress,
+        rewind: &Rewind,
+    ) -> Result<(), Refusal> {
+        let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none() && !run.cancelled);
+        if run.and_then(|run| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting) {
+            return Err(overtaken(number));
+        }
+        self.rewind(entry, vm, rewind)?;
+        let progress = Progress { failover: Some(rewind.id), point: Some(rewind.point), ..progress.clone() };
+        self.advance(entry, (number, vm, RunStep::Waiting), &progress, None)
     }
 
     pub(super) fn release_run(&mut self, entry: Entry, number: u64) -> Result<(), Refusal> {

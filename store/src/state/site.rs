@@ -195,6 +195,7 @@ impl State {
             }
             SiteChange::Dated(_, holder, datings) => datings.iter().for_each(|dating| self.date(*holder, dating)),
             SiteChange::History(_, vm, step) => return self.history(entry, *vm, step),
+            SiteChange::GoBack(_, run, vm, progress, rewind) => self.go_back(entry, *run, *vm, progress, rewind)?,
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)

@@ -227,6 +227,9 @@ impl Job<'_> {
             // Its own site may have handed it over since the plan was made.
             let planned = row.progress.point.map(|point| point.sequence);
             if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
+                if planned.is_some() && repeating::may_go_back(self.state, self.run, row.vm) {
+                    return self.has_turn(row).then_some(Order::Start(row.vm));
+                }
                 return self.fail(
                     row,
                     planned.map_or_else(|| ended_otherwise(row), |at| runs_from_later(self.state, row.vm, at)),
@@ -239,7 +242,19 @@ impl Job<'_> {
         self.has_turn(row).then(|| self.hand_over(row).unwrap_or(Order::Start(row.vm)))
     }
 
+    /// Whether the VM is still being stopped, to start from the run's point.
+    fn is_going_back(&self, row: &RunVm) -> bool {
+        row.progress.failover.is_some()
+            && self.state.rewinds_to(row.vm).is_some_and(|to| Some(to) == row.progress.point)
+    }
+
     fn starting(&self, row: &RunVm) -> Option<Order> {
+        if self.is_going_back(row) {
+            let Some(signs) = self.signs.get(&row.vm) else {
+                return self.held_up(row, &node_silent(row), SILENT_MINUTES);
+            };
+            return self.unless(row, signs.fault.as_ref(), SILENT_MINUTES);
+        }
         let vm = self.state.vm(row.vm);
         let promoted = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
         if ![promoted, vm.test.map(|test| test.id), vm.lineage].contains(&row.progress.failover) {
@@ -335,6 +350,12 @@ impl Job<'_> {
                     let fault = Some(failure("still_stopping", "it has not stopped yet", see_status(row)));
                     let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
                     advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
+                }
+                // Its failover has yet to begin, and is taken back then.
+                _ if self.is_going_back(row) => {
+                    let fault = Some(failure("still_stopping", "it will start from the older point", see_status(row)));
+                    let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
+                    advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
                 Some(one) if one.state == PromotionState::Running => {
                     advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)

@@ -8,6 +8,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::run_view::noun;
+use crate::decide::verb::HISTORY_SINCE;
 
 /// The code of the fault of a VM that is left out on request.
 pub const EXCEPTED: &str = "excepted";
@@ -92,6 +93,17 @@ pub fn refuse_other(
 pub fn begun_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
     let is_own = |one: &&Promotion| Some(one.id) == row.progress.failover && one.started_at >= run.begun_at;
     state.vm(row.vm).promotion.filter(is_own)
+}
+
+/// Whether `run` may stop `vm`, which was at this site when it began, and start it from before its time. A VM that was
+/// recovered once goes back only with `--force`: repeating a command must not undo the work since.
+pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
+    let record = state.vm(vm);
+    let is_final = |one: &&Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
+    let since =
+        record.promotion.filter(is_final).map(|one| one.started_at).or(record.primary.map(|one| one.created_at));
+    let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= HISTORY_SINCE;
+    is_asked && since.is_some_and(|since| since <= run.begun_at) && (run.options.force || !state.is_recovered(vm))
 }
 
 /// The command that takes back the failover of `vm`.

@@ -18,7 +18,8 @@ use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 
 impl Replicas {
-    fn folders_of(&self, vm: VmId) -> Vec<(StorageName, PathBuf)> {
+    /// The folder that the replica of `vm` has or would have at each storage location.
+    pub(crate) fn folders_of(&self, vm: VmId) -> Vec<(StorageName, PathBuf)> {
         self.node.config.storage.iter().map(|at| (at.name.clone(), at.path.join(vm.to_string()))).collect()
     }
 

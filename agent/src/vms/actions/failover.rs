@@ -8,7 +8,7 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{JobAnswer, JobRequest};
-use landfall_proto::model::{Command, FailoverStep, PointName, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverStep, HistoryStep, PointName, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -324,12 +324,17 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
 }
 
 /// All that stands in the way of a verb.
-pub(crate) async fn blockers(control: &Parts, vm: VmId, action: FailoverAction) -> Vec<Refusal> {
-    Box::pin(prepare(control, vm, &action.into())).await.blockers
+pub(crate) async fn blockers(control: &Parts, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
+    Box::pin(prepare(control, vm, request)).await.blockers
 }
 
-/// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already.
-pub(crate) async fn step_of_run(control: &Parts, vm: VmId, request: &FailoverRequest) -> Result<FailoverStep, Refusal> {
+/// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already, and
+/// what is committed in its place for a VM that is at this site.
+pub(crate) async fn step_of_run(
+    control: &Parts,
+    vm: VmId,
+    request: &FailoverRequest,
+) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
     let state = control.node.state();
     let mut prepared = blank(control, &state, vm, request);
     prepare_replica(control, &state, vm, request, &mut prepared).await;
@@ -340,7 +345,7 @@ pub(crate) async fn step_of_run(control: &Parts, vm: VmId, request: &FailoverReq
         sound::prove(control, vm, member, point, request).await?;
     }
     state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(control, site, &mut prepared));
-    Ok(history::step(&control.node.state(), vm, request.action, &prepared)?.0)
+    history::step(&control.node.state(), vm, request.action, &prepared)
 }
 
 fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
