@@ -111,8 +111,18 @@ fn loop_devices() -> Vec<(FileId, String)> {
 
 /// The first holder of `file` that does not belong to the session `own`.
 pub(super) fn stranger(holders: &Holders, file: FileId, own: Option<i32>) -> Option<&Holder> {
-    let mut others = holders.get(&file)?.iter();
-    others.find(|holder| own.is_none() || (holder.session != own && holder.pid != own))
+    strangers(holders, file, own).next()
+}
+
+fn strangers(holders: &Holders, file: FileId, own: Option<i32>) -> impl Iterator<Item = &Holder> {
+    let all = holders.get(&file).into_iter().flatten();
+    all.filter(move |holder| own.is_none() || (holder.session != own && holder.pid != own))
+}
+
+/// Whether such a holder still lives. `holders` may be older than the end of the VM's own processes.
+pub(super) fn still_held(holders: &Holders, file: FileId, own: Option<i32>) -> bool {
+    let lives = |pid| Process::read(pid).is_some_and(|process| process.alive);
+    strangers(holders, file, own).any(|holder| holder.pid.is_none_or(lives))
 }
 
 /// The first holder of a lock on `file` that is in the way of the session `own`, which only reads it if `readonly`.

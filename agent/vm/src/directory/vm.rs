@@ -126,12 +126,14 @@ impl Vm {
         let image_fault = if core.unseen { None } else { core.check_images(inner) };
         let own = core.group.as_ref().map(|group| group.session.pid);
         let (mut writer, mut locker) = (None, None);
+        let mut is_written = false;
         if core.file.role != VmRole::Replica {
             for (disk, print) in core.file.disks.iter().zip(&core.prints) {
                 let Some(file) = print.map(|print| print.file) else { continue };
                 let stranger = |holders| foreign::stranger(holders, file, own);
                 writer =
                     writer.or_else(|| stranger(&view.writers).map(|holder| foreign::written(&disk.path, &holder.name)));
+                is_written |= foreign::still_held(&view.writers, file, own);
                 let found = || foreign::locker(&view.lockers, file, own, disk.readonly);
                 locker = locker.or_else(|| found().map(|holder| foreign::locked(&disk.path, &holder.name)));
             }
@@ -152,7 +154,7 @@ impl Vm {
         if !core.unseen {
             core.bound_logs();
         }
-        self.show(core.report(fault, writer.is_some()));
+        self.show(core.report(fault, is_written));
         *self.checked_at.lock() = None;
     }
 
