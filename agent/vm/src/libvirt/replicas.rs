@@ -74,8 +74,8 @@ pub struct Replicas {
     networks: BTreeMap<String, String>,
     root: PathBuf,
     hook: Hook,
-    /// Whether the hook is proven to work, since this service runs.
-    proven: Mutex<bool>,
+    /// Whether the hook is proven to work, since this service runs; or why it must stay away.
+    proven: Mutex<Result<bool, Refusal>>,
     usual: OnceCell<Host>,
     /// The replicas that could run here.
     rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
@@ -99,7 +99,7 @@ impl Replicas {
             folder,
             networks,
             root,
-            proven: Mutex::new(false),
+            proven: Mutex::new(Ok(false)),
             usual: OnceCell::new(),
             rehearsed: parking_lot::Mutex::default(),
             patience: SHUTDOWN,
@@ -289,14 +289,18 @@ impl Replicas {
     /// Installs what [`Replicas::lock`] stands on, and proves that it works; once, as long as nobody changes it.
     pub async fn prove_lock(&self) -> Result<(), Refusal> {
         let (mut proven, hook) = (self.proven.lock().await, self.hook.clone());
-        if blocking(move || hook.install()).await? {
-            *proven = false;
+        // Each further try would keep the host's own VMs from starting for a moment.
+        let was_proven = proven.clone()?;
+        if !blocking(move || hook.install()).await? && was_proven {
+            return Ok(());
         }
-        if !*proven {
-            self.hook.prove(&self.domains.virsh, self.usual().await?, &self.folder).await?;
-            *proven = true;
-        }
-        Ok(())
+        *proven = Ok(false);
+        let proof = self.hook.prove(&self.domains.virsh, self.usual().await?, &self.folder).await;
+        *proven = match &proof {
+            Err(refusal) if refusal.code == hook::FORBIDDEN => Err(refusal.clone()),
+            proof => Ok(proof.is_ok()),
+        };
+        proof
     }
 
     /// What a failover has changed in the VMs that it runs here, and would change in the replicas.

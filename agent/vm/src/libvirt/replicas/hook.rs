@@ -24,6 +24,8 @@ use crate::site::{Bars, HALF_WRITTEN};
 const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
 /// What the hook says, by which its refusal is known.
 const SAID: &str = "another cluster has the right to run this VM";
+/// The code with which a hook is refused that libvirt may not run.
+pub(super) const FORBIDDEN: &str = "hook_forbidden";
 /// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
 pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
@@ -115,9 +117,10 @@ impl Hook {
             hook.lock(PROOF, true)
         })
         .await?;
-        let started = virsh.run(CHANGE, &["create", &file.to_string_lossy(), "--paused"]).await;
+        // It ends with the connection, also if libvirt starts it only after this call has been given up.
+        let started = virsh.run(CHANGE, &["create", &file.to_string_lossy(), "--paused", "--autodestroy"]).await;
         if started.is_ok() {
-            virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await?;
+            drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
         }
         let (hook, path) = (self.clone(), file.clone());
         blocking(move || {
@@ -133,6 +136,11 @@ impl Hook {
         };
         match started {
             Err(failure) if failure.said.contains(SAID) => Ok(()),
+            Err(failure) if failure.said.contains(HOOK) && failure.said.contains("Permission denied") => {
+                let file = self.file.clone();
+                blocking(move || remove(&file).and_then(|()| sync_folder(folder_of(&file)))).await?;
+                Err(forbidden())
+            }
             Err(failure) => {
                 let why = format!("it is not known whether libvirt heeds {}: {failure}", self.file.display());
                 Err(unproven(why).remedy(
@@ -145,6 +153,17 @@ impl Hook {
             ))),
         }
     }
+}
+
+/// libvirt starts no VM at all while a hook fails, so this one has been removed.
+fn forbidden() -> Refusal {
+    let message = format!(
+        "libvirt may not run /{HOOK}, so it is removed again: a VM could be started here that another cluster runs"
+    );
+    Refusal::new(Class::Refused, FORBIDDEN, message).field("vm_service.kind").remedy(
+        "let libvirt run programs in that folder (not `noexec`; with SELinux `chcon -t bin_t /etc/libvirt/hooks/qemu.d`), \
+         then `systemctl restart landfall-vms`",
+    )
 }
 
 /// The hook. libvirt gives it the VM's description, in which the name alone stands before the UUID, and has no line break.

@@ -91,6 +91,12 @@ impl TestNode {
         Path::new("/proc").join(children.trim()).join("root")
     }
 
+    /// Runs a command among the daemon's mounts.
+    pub(super) fn inside(&self, words: &[&str]) {
+        let mounts = format!("--mount={}", self.root().with_file_name("ns/mnt").display());
+        assert!(Command::new("nsenter").arg(mounts).args(words).status().unwrap().success(), "{words:?}");
+    }
+
     /// What `systemctl reload libvirtd` does.
     pub(super) fn reload(&self) {
         let shell = self.root();

@@ -187,6 +187,20 @@ async fn a_replica_in_libvirt_is_tested_failed_over_and_comes_home() {
     a_vm_becomes_this_nodes_own_and_is_set_aside(&site).await;
     a_description_that_libvirt_does_not_take_can_be_corrected(&site).await;
     libvirt_lets_no_free_text_become_an_option_of_qemu(&site).await;
+    a_hook_that_libvirt_may_not_run_does_not_stay(&site).await;
+}
+
+async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
+    let (node, hooks) = (&site.node, "/etc/libvirt/hooks/qemu.d");
+    node.inside(&["mount", "-t", "tmpfs", "-o", "noexec", "none", hooks]);
+    for _ in 0..2 {
+        assert_eq!(site.replicas.prove_lock().await.unwrap_err().code, "hook_forbidden");
+        assert_eq!(fs::read_dir(node.root().join(&hooks[1..])).unwrap().count(), 0);
+    }
+    let (file, xml) =
+        (node.folder.path().join("own.xml"), "<name>own</name><memory>16384</memory><os><type>hvm</type></os>");
+    fs::write(&file, format!("<domain type='qemu'>{xml}</domain>")).unwrap();
+    node.run(&["create", &file.to_string_lossy(), "--paused"]).await.unwrap();
 }
 
 async fn a_replica_is_seen_and_never_starts(site: &Site) {
