@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan};
 use landfall_proto::id::UnixMillis;
 
 use super::value::TimeOfDay;
@@ -38,14 +40,17 @@ impl Schedule {
 }
 
 impl Zoned<Schedule> {
-    /// The latest of its times up to `now`.
+    /// The latest of its times up to `now`. A time that the clocks show twice counts the first time, and one that they
+    /// skip comes that much later.
     pub fn last(&self, now: UnixMillis) -> UnixMillis {
         let Schedule { day, time } = self.windows;
-        // 1970 began on a Thursday.
-        let days = day.map_or(0, |day| (day as u64 + 4) % 7);
-        let first = days * DAY_MS + (u64::from(time.hour) * 60 + u64::from(time.minute)) * 60_000;
-        let ago = self.zone.local(now).0.saturating_sub(first) % self.windows.period_ms();
-        UnixMillis(now.0.saturating_sub(ago))
+        let zone = jiff::tz::db().get(self.zone.name()).unwrap_or(TimeZone::UTC);
+        let Ok(now) = Timestamp::from_millisecond(now.0.cast_signed()) else { return UnixMillis(0) };
+        let dates = zone.to_datetime(now).date().series(-1.days()).take(DAYS.len() + 2);
+        let due = dates.filter(|date| day.is_none_or(|day| day == date.weekday().to_monday_zero_offset() as usize));
+        let mut times =
+            due.filter_map(|date| zone.to_timestamp(date.at(time.hour as i8, time.minute as i8, 0, 0)).ok());
+        UnixMillis(times.find(|at| *at <= now).map_or(0, |at| at.as_millisecond().max(0).cast_unsigned()))
     }
 }
 
@@ -77,12 +82,28 @@ mod tests {
 
     #[test]
     fn its_last_time_is_that_of_the_clusters_zone() {
-        let at = |text: &str| UnixMillis(text.parse::<jiff::Timestamp>().unwrap().as_millisecond().cast_unsigned());
+        let at = |text: &str| UnixMillis(text.parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned());
         let of = |text, zone| Zoned { windows: Schedule::parse(text).unwrap(), zone: Zone::find(zone).unwrap() };
         // A Saturday.
         let now = at("2026-12-26T12:00:00Z");
         assert_eq!(of("sun 03:00", "UTC").last(now), at("2026-12-20T03:00:00Z"));
         assert_eq!(of("sat 13:00", "Europe/Berlin").last(now), now);
         assert_eq!(of("13:00", "UTC").last(now), at("2026-12-25T13:00:00Z"));
+    }
+
+    #[test]
+    fn each_of_its_times_comes_once_when_the_clocks_change() {
+        // Three days before Berlin's clocks go forward, and back.
+        for begin in ["2027-03-25T12:00:00Z", "2027-10-28T12:00:00Z"] {
+            let begin = begin.parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned();
+            for (text, count) in [("01:00", 7), ("02:30", 7), ("03:00", 7), ("sat 03:00", 2), ("sun 02:30", 2)] {
+                let zoned =
+                    Zoned { windows: Schedule::parse(text).unwrap(), zone: Zone::find("Europe/Berlin").unwrap() };
+                let mut times: Vec<_> =
+                    (0..=6 * 24 * 6).map(|at| zoned.last(UnixMillis(begin + at * 600_000))).collect();
+                times.dedup();
+                assert!(times.len() == count && times.is_sorted(), "{text}: {times:?}");
+            }
+        }
     }
 }
