@@ -9,6 +9,7 @@ use landfall_api::shapes::vm::VmEnable;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Frequency, Protection, SiteChange};
+use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 use tokio::time::{Instant, sleep};
 
 use super::commands::{resolve_all, the_peer};
@@ -40,7 +41,12 @@ pub(super) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
         .map(|local| UnprotectedVm {
             uuid: local.vm.id,
             name: local.vm.name.to_string(),
-            bytes: local.vm.disks.iter().fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
+            bytes: local
+                .vm
+                .disks
+                .iter()
+                .filter(|disk| is_disk_of_guest(disk.target.as_str()))
+                .fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
             is_exempt: state.site.exempt.contains(&local.vm.id),
             fault: local
                 .fault

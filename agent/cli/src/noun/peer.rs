@@ -88,7 +88,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             }
             session.report(&answer, |_: PeerStatus| {
                 Summary::of(format!("This cluster is paired with {cluster} ({cap}), which may replicate here."))
-                    .next(format!("`landfall vm enable VM --to {cap}` protects a VM"))
+                    .next(format!("`landfall site protect --to {cap}` protects every VM"))
             })
         }
         Verb::Connect { cap, address } => {
