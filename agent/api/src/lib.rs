@@ -2,6 +2,7 @@
 //! client.
 
 pub mod client;
+pub mod duration;
 pub mod events;
 pub mod metrics;
 mod refusal_limit;

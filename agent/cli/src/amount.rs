@@ -1,32 +1,18 @@
 //! Durations, bytes and folders as people write and read them.
 
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use landfall_proto::id::UnixMillis;
 use landfall_proto::{Class, Refusal};
 
+use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::vm::CopyProgress;
-use landfall_api::shapes::{Utc, WaitSeconds};
 
-/// Reads a duration: a whole number with a unit, such as 30s, 15m (or 15min), 12h or 7d.
+/// Reads a duration, such as 30s, 15 min, 1h30m or 7d.
 pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
-    let wrong = || Refusal::invalid("duration", text, "give a whole number with a unit: 30s, 15m, 12h or 7d");
-    let digits = text.trim_end_matches(|letter: char| !letter.is_ascii_digit());
-    let unit = match &text[digits.len()..] {
-        "s" | "sec" => 1,
-        "m" | "min" => 60,
-        "h" => 3600,
-        "d" => 24 * 3600,
-        _ => return Err(wrong()),
-    };
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(wrong());
-    }
-    let seconds = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(unit));
-    seconds.map(Duration::from_secs).ok_or_else(wrong)
+    landfall_api::duration::parse(text)
+        .ok_or_else(|| Refusal::invalid("duration", text, "give a number with a unit: 30s, 15m, 1h30m or 7d"))
 }
 
 /// A duration of at least a second, for `--timeout`.
@@ -82,42 +68,6 @@ pub(super) fn query(wait: Option<WaitSeconds>) -> String {
     wait.map_or(String::new(), |wait| format!("?wait_seconds={}", u64::from(wait)))
 }
 
-/// A future time: absolute, or relative to now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
-    /// At this time.
-    At(Utc),
-    /// This long from now.
-    In(Duration),
-}
-
-impl Start {
-    /// The absolute time, if it is `now`.
-    pub(super) fn at(self, now: UnixMillis) -> Utc {
-        match self {
-            Self::At(time) => time,
-            Self::In(later) => {
-                let later = u64::try_from(later.as_millis()).unwrap_or(u64::MAX);
-                Utc(UnixMillis(now.0.saturating_add(later)))
-            }
-        }
-    }
-}
-
-impl FromStr for Start {
-    type Err = Refusal;
-    fn from_str(text: &str) -> Result<Self, Refusal> {
-        let moment = match text.strip_prefix('+') {
-            Some(later) => duration(later).map(Self::In),
-            None => text.parse().map(Self::At),
-        };
-        moment.map_err(|_| {
-            let remedy = "give RFC 3339, such as 2026-11-22T18:30:00Z, or + and a duration, such as +8h";
-            Refusal::invalid("start", text, remedy)
-        })
-    }
-}
-
 /// Bytes for people: 512 B, 1.5 GiB.
 pub(super) fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -164,29 +114,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_a_whole_number_with_a_unit() {
+    fn a_duration_is_a_number_with_a_unit() {
         for (text, seconds) in [("30s", 30), ("15m", 900), ("5min", 300), ("12h", 43200), ("7d", 604_800), ("0s", 0)] {
             assert_eq!(duration(text).unwrap(), Duration::from_secs(seconds), "{text}");
         }
-        for bad in
-            ["", "30", "s", "-5s", "+5s", "1.5h", "5 s", "5w", "99999999999999999999s", "9999999999999999d", "5µ"]
-        {
+        for bad in ["", "30", "s", "-5s", "+5s", "99999999999999999999s", "9999999999999999d", "5µ"] {
             let refusal = duration(bad).unwrap_err();
             assert!(refusal.remedy.unwrap().contains("15m"), "{bad}");
         }
         assert!(timeout("0s").is_err() && timeout("8d").is_err());
-    }
-
-    #[test]
-    fn a_start_is_a_time_or_so_much_later() {
-        let now = UnixMillis(1_000);
-        assert_eq!("+8h".parse::<Start>().unwrap().at(now), Utc(UnixMillis(1_000 + 8 * 3_600_000)));
-        let then = "1970-01-01T00:00:05Z".parse::<Start>().unwrap();
-        assert_eq!(then.at(now), Utc(UnixMillis(5_000)));
-        for bad in ["", "+", "8h", "+8", "tomorrow", "2026-11-22"] {
-            let refusal = bad.parse::<Start>().unwrap_err();
-            assert!(refusal.remedy.unwrap().contains("+8h"), "{bad}");
-        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A time as people type it for a site run: on the wall clock of this machine, or relative to now.
+//! A time as people type it: on the wall clock of this machine, or relative to now.
 
 use jiff::civil::{DateTime, Time};
 use jiff::{Timestamp, ToSpan, Zoned};
@@ -29,15 +29,38 @@ fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
             .checked_add(i64::try_from(seconds).ok().map(|seconds| jiff::SignedDuration::from_secs(seconds * way))?)
             .ok()
     };
-    let dated = || Some(text.parse::<DateTime>().ok()?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+    let iso = as_iso(text);
+    let dated = || Some(iso.parse::<DateTime>().ok()?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
     let of_day = || {
         let today =
             now.with().time(format!("{text:0>5}").parse::<Time>().ok().filter(|_| text.contains(':'))?).build().ok()?;
         let is_that_way = (today > *now) == (way > 0);
         Some(if is_that_way { today } else { today.checked_add(way.days()).ok()? }.timestamp())
     };
-    let time = text.parse::<Timestamp>().ok().or_else(relative).or_else(dated).or_else(of_day)?;
+    let time = iso.parse::<Timestamp>().ok().or_else(relative).or_else(dated).or_else(of_day)?;
     u64::try_from(time.as_millisecond()).ok().map(|millis| Utc(UnixMillis(millis)))
+}
+
+/// Rewrites `27.12.2026 8:00 +01:00` to `2026-12-27T08:00+01:00`. A date with slashes has two readings, and stays.
+fn as_iso(text: &str) -> String {
+    let mut words = text.split_whitespace();
+    let date = words.next().unwrap_or_default().trim_end_matches(',');
+    let mut iso = match date.split('.').collect::<Vec<_>>()[..] {
+        [day, month, year] if year.len() == 4 => format!("{year}-{month:0>2}-{day:0>2}"),
+        _ => date.to_owned(),
+    };
+    if let Some(time) = words.next() {
+        iso += if time.find(':') == Some(1) { "T0" } else { "T" };
+        iso += time;
+    }
+    for zone in words {
+        match zone {
+            _ if zone.eq_ignore_ascii_case("utc") || zone == "Z" => iso += "Z",
+            _ if zone.starts_with(['+', '-']) => iso += zone,
+            _ => return text.to_owned(),
+        }
+    }
+    iso
 }
 
 #[cfg(test)]
@@ -58,9 +81,16 @@ mod tests {
             ("2026-11-20", -1, "2026-11-19T23:00"),
             (" 2026-11-20 08:15 ", -1, "2026-11-20T07:15"),
             ("2026-11-20T08:15:00Z", -1, "2026-11-20T08:15"),
+            ("20.11.2026 8:15", -1, "2026-11-20T07:15"),
+            ("2026-11-20 08:15 +03:00", -1, "2026-11-20T05:15"),
+            ("2.11.2026, 08:15 UTC", -1, "2026-11-02T08:15"),
+            ("1h 30 min ago", -1, "2026-11-22T16:00"),
+            ("17:00:30", -1, "2026-11-22T16:00"),
         ] {
             assert_eq!(read(text, way).as_deref(), Some(expected), "{text}");
         }
-        assert_eq!(["+3d", "22", "25:00", "yesterday", ""].map(|text| read(text, -1)), [None, None, None, None, None]);
+        for text in ["+3d", "22", "25:00", "yesterday", "", "02/11/2026", "2026-11-20 08:15 pm", "2026-11-20 08 15"] {
+            assert_eq!(read(text, -1), None, "{text}");
+        }
     }
 }

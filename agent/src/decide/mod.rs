@@ -63,6 +63,7 @@ pub mod take_over;
 pub mod twins;
 #[cfg(test)]
 mod two_sites_test;
+pub mod typed_settings;
 pub mod verb;
 pub mod view;
 pub mod voters;

@@ -17,6 +17,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::decide::peer_list;
+use crate::decide::typed_settings;
 use crate::gossip::Seen;
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -69,7 +70,7 @@ fn shown(state: &State) -> Settings {
 /// Changes settings; with a wait, answers when every live node's VM service has them, or names those that have not.
 pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
     let by = format!("{caller} at {}", node.name);
-    let changes = settings::zone::named(request.settings)?;
+    let changes = settings::zone::named(typed_settings::plain(request.settings))?;
     let command = Command::Set { changes, expect: request.expect, by };
     known_everywhere(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;

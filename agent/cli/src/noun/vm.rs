@@ -3,11 +3,12 @@
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, NodeName, UnixMillis};
+use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::vm_brief;
-use crate::amount::{HOUR, MINUTE, Start, Waiting, duration, query};
+use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
+use crate::moment;
 use crate::peer_name::PeerName;
 use crate::session::{Ended, Session};
 use crate::summary::{Summary, vm_argument};
@@ -64,10 +65,10 @@ pub(crate) enum Verb {
         /// How many older recovery points to keep besides the newest, 0 to 24. Default: 0. Example: --recovery-points 4
         #[arg(long, value_name = "COUNT", default_value = "0", hide_default_value = true, value_parser = points)]
         recovery_points: RecoveryPoints,
-        /// When the first copy starts, at most seven days from now: an RFC 3339 time, or + and a duration. Default:
+        /// When the first copy starts, at most seven days from now: a time of day, a date and a time, or + and a duration. Default:
         /// immediately. Example: --start +8h
-        #[arg(long, value_name = "TIME")]
-        start: Option<Start>,
+        #[arg(long, value_name = "TIME", value_parser = moment::coming)]
+        start: Option<landfall_api::shapes::Utc>,
         /// The bandwidth limit of this VM's replication in Mbit/s, or a weekly schedule of limits in the cluster's time zone. Default:
         /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
         #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
@@ -162,11 +163,6 @@ pub(crate) enum Verb {
     Seed(super::seed::Verb),
 }
 
-fn now() -> UnixMillis {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
 pub(super) fn frequency(text: &str) -> Result<Frequency, Refusal> {
     // A bare number is seconds.
     let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(duration(text).ok()?.as_secs()).ok());
@@ -203,7 +199,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 to: to.paired_cap("to", session).await?,
                 frequency_seconds: frequency,
                 recovery_points,
-                start_at: start.map(|start| start.at(now())),
+                start_at: start,
                 limit,
                 exclude,
                 take_over,

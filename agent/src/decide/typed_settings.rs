@@ -1,0 +1,45 @@
+//! Settings as people type them. They are made plain before the commit, because every version must apply it alike.
+
+use std::collections::BTreeMap;
+
+use landfall_api::duration;
+use landfall_store::settings::{DECLARATIONS, Kind};
+
+const DAY_SECONDS: u64 = 24 * 3600;
+
+/// `changes` with lengths of time in the form that every version reads. What is none stays, for the commit to refuse.
+pub fn plain(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
+    for declaration in DECLARATIONS {
+        let Some(Some(text)) = changes.get_mut(declaration.key) else { continue };
+        let Some(length) = duration::parse(text) else { continue };
+        let seconds = length.as_secs();
+        match declaration.kind {
+            Kind::Span { least, most } if (least..=most).contains(&length) => *text = format!("{seconds}s"),
+            _ if declaration.key == "keep_days" && seconds % DAY_SECONDS == 0 => {
+                *text = (seconds / DAY_SECONDS).to_string()
+            }
+            _ => {}
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lengths_of_time_change() {
+        for (key, typed, committed) in [
+            ("point_interval", "1h 30 min", "5400s"),
+            ("keep_days", "35d", "35"),
+            ("keep_days", "5 weeks", "35"),
+            ("keep_days", "36h", "36h"),
+            ("monitoring_interval", "30m", "30m"),
+            ("default_storage_location", "1d", "1d"),
+        ] {
+            let changes = plain([(key.to_owned(), Some(typed.to_owned()))].into());
+            assert_eq!(changes[key].as_deref(), Some(committed), "{key}={typed}");
+        }
+    }
+}
