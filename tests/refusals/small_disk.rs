@@ -1,5 +1,5 @@
 //! A data folder on a small disk, and changes of a VM that do not fit there: the agent's own state keeps its room.
-//! And a small storage location that two primaries share.
+//! And a small storage location that two primaries share, or that points fill.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -143,4 +143,64 @@ fn the_primary_that_takes_most_leaves_the_last_room_to_the_other() {
     eventually(LONG, "points of the smaller one", || newest(r.first()) > before + 1);
     small.enlarge();
     eventually(LONG, "the larger one to go on", || fault().is_null());
+}
+
+#[test]
+fn points_leave_room_for_the_night_and_can_be_removed() {
+    let r = cluster("R", &["r1"]).create();
+    let r1 = r.first();
+    let storage = r1.storage_path();
+    let Some(_small) = Small::mount(&storage) else {
+        say_skipped("the reserve for failovers", "only root can mount a small file system");
+        return;
+    };
+    start(&r);
+    let p = cluster("P", &["p1"]).start();
+    let p1 = p.first();
+    pair(&p, &r);
+    r1.cli(["settings", "set", "replication_enabled=true", "keep_days=7d"]);
+    let disk = VmFolder::new("work").disk("vda", 8 << 20, 1).create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    let enable = ["vm", "enable", "work", "--to", r.cap(), "--recovery-points", "24", "--timeout", "120s"];
+    eventually(SOON, "the VM to be found and enabled", || p1.try_cli(enable));
+    // Its reserve is 3 MiB.
+    mount_remount(&storage, MountFlags::empty(), c"size=60m").unwrap();
+    let free = || rustix::fs::statvfs(&storage).map(|room| room.f_bavail * room.f_frsize).unwrap();
+    let fault = || p1.cli(["vm", "show", "work"])["fault"].clone();
+    let has_arrived = || {
+        let folder = tempfile::tempdir().unwrap();
+        r1.try_cli(["point", "export", "work", &folder.path().to_string_lossy()]).is_ok()
+            && fs::read(folder.path().join("vda.raw")).unwrap() == fs::read(&disk).unwrap()
+    };
+    for seed in (2..60).take_while(|_| fault()["field"] != "failover_reserve") {
+        File::options().write(true).open(&disk).unwrap().write_all(&random_bytes(4 << 20, seed)).unwrap();
+        eventually(LONG, "the changes to arrive or to wait", || {
+            fault()["field"] == "failover_reserve" || has_arrived()
+        });
+    }
+    assert!(fault()["remedy"].as_str().unwrap().contains("point remove"), "{}", fault());
+    assert!(free() >= 3 << 20, "{} bytes are free", free());
+
+    let remove = |node: &Node, options: &[&str]| node.try_cli([&["point", "remove", "work"], options].concat());
+    let listed = r1.cli(["point", "list", "work"]);
+    let last = newest(r1).to_string();
+    assert_eq!(remove(r1, &["--point", &last, "--yes"]).unwrap_err().code, "point_needed");
+    assert_eq!(remove(r1, &["--point", &listed[0]["point"].to_string()]).unwrap_err().code, "not_confirmed");
+    assert_eq!(remove(p1, &["--older-than", "0s", "--yes"]).unwrap_err().code, "no_replica");
+    assert_eq!(remove(r1, &["--older-than", "1 hour", "--yes"]).unwrap()["points"], serde_json::json!([]));
+    assert_eq!(r1.cli(["point", "list", "work"])[0]["point"], listed[0]["point"]);
+    eventually(LONG, "the points to be dated and removed", || {
+        remove(r1, &["--older-than", "0s", "--yes"]).is_ok() && free() > 30 << 20
+    });
+    eventually(LONG, "replication to go on", || fault().is_null() && has_arrived());
+
+    // Something else takes the reserve.
+    p1.cli(["vm", "pause", "work"]);
+    eventually(LONG, "the ballast", || fs::write(storage.join("ballast"), vec![7; free() as usize - (2 << 20)]));
+    let found = |code: &str| r1.call(["doctor"]).stdout.contains(code);
+    assert!(found("reserve_used") && !found("failover_room_low"));
+    let night = ["site", "failover", p.cap(), "--force", "--yes"];
+    let plan = r1.call([&night[..], &["--dry-run"]].concat());
+    assert!(format!("{plan}").contains("free for what VMs write"), "{plan}");
+    r1.cli(["failover", "unplanned", "work", "--force", "--yes"]);
+    eventually(LONG, "the alert", || found("failover_room_low"));
 }

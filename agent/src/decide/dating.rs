@@ -76,11 +76,14 @@ pub fn newest_before<'a>(
     time: Option<UnixMillis>,
     seen: Option<u64>,
 ) -> Option<&'a Point> {
-    let is_before = |point: &Point, time| {
-        seen == Some(point.sequence) || known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
-    };
+    let is_before = |point: &Point, time| seen == Some(point.sequence) || was_here_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
     listed.find(|point| time.is_none_or(|time| is_before(point, time)))
+}
+
+/// Whether `point` is known to have arrived by `time`.
+pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
+    known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
 }
 
 /// The instant of a point. It cannot be later than its arrival, whatever its sender says.

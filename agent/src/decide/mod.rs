@@ -45,6 +45,7 @@ pub mod recovery;
 pub mod rehoming;
 pub mod renewal;
 pub mod report;
+pub mod reserve;
 pub mod resync;
 pub mod rollback;
 pub mod rotation;

@@ -1,7 +1,9 @@
-//! How much a primary may still store on a node that it shares with others: by its quota, and by what they need.
+//! How much a primary may still store on a node: by its quota, by what other primaries need, and by the reserve.
 
 use landfall_proto::id::{Fqdn, NodeName};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
+
+use super::reserve::FREE_ROOM;
 
 /// What stays free for the next change set of each replica of other primaries.
 const KEPT_FOR_EACH: u64 = 256 << 20;
@@ -29,6 +31,8 @@ pub enum Limit {
     Quota(u64),
     /// So many bytes of the file system are kept for other primaries.
     Kept(u64),
+    /// So many bytes of the file system are reserved for failovers.
+    Reserve(u64),
 }
 
 /// The bytes that are kept free for so many replicas of other primaries, on a file system of `size`.
@@ -66,6 +70,16 @@ pub fn refusal(primary: &Fqdn, here: &str, room: &Room) -> Refusal {
             format!("the next changes do not fit, since the last {} are kept for other primaries", size(kept)),
             format!("free space in the storage location of {node}"),
         ),
+        // A fault of the disk, so that a node with more room takes the replica over.
+        Limit::Reserve(reserve) => {
+            let message = format!(
+                "the storage of {node} at {here} is too full for the next changes: its last {} are reserved for failovers",
+                size(reserve)
+            );
+            return Refusal::new(Class::Failed, Code::DiskFull.word(), message)
+                .field("failover_reserve")
+                .remedy(format!("at {here}, {FREE_ROOM}; replication then continues automatically"));
+        }
     };
     let message = format!("the replicas of {primary} take {} on {node} at {here}, and {why}", size(*taken));
     Refusal::new(Class::Failed, code, message)

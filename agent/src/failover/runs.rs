@@ -146,6 +146,11 @@ impl Failover {
         self.step(vm, Step::Preparing, Some(run.vm()));
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);
+        if !test {
+            // It can never become a point, and the VM may need its room.
+            let mut guard = Arc::clone(&store).lock_owned().await;
+            blocking(move || guard.partly_staged_bytes().map_or(Ok(()), |_| guard.drop_staged())).await?;
+        }
         let folder = self.prepare_images(&run, &store).await?;
         let own = folder.own_disks()?.unwrap_or_default().disks;
         let all_raw = own.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));

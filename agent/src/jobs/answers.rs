@@ -10,7 +10,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
-use super::{commit, history, moving, screens, signs};
+use super::{commit, history, moving, removing, screens, signs};
+use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::parts::Parts;
 
@@ -46,6 +47,11 @@ pub async fn to_member(parts: &Parts, asked: JobRequest) -> Result<Option<JobAns
             parts.replicas.begin_from(vm, id, run).await.map(|()| JobAnswer::Notes(Form, Vec::new()))?
         }
         JobRequest::Branches(_, vm) => JobAnswer::Branches(Form, parts.replicas.branches_of(vm).await?),
+        JobRequest::RemovePoints(_, vm, points) => JobAnswer::Freed(Form, removing::here(parts, vm, points).await?),
+        JobRequest::Room(_) => {
+            let replicas = parts.replicas.clone();
+            JobAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
+        }
         _ => return Err(unknown_request()),
     }))
 }

@@ -4,6 +4,7 @@
 //! - `plans`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
 //! - `commands`: beginning, showing and cancelling a run, with the plans of `starting` and `moving`;
 //! - `driving`: the owner's part; `signs` and `screens`: each node's part;
+//! - `room`, `removing`: whether the storage has room for the night, and making some;
 //! - `answers`: what other nodes and the other site ask.
 
 pub mod answers;
@@ -15,6 +16,8 @@ mod moving;
 pub mod overview;
 pub mod plans;
 pub mod protecting;
+pub mod removing;
+pub mod room;
 pub mod screens;
 pub mod signs;
 mod starting;

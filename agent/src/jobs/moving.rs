@@ -187,6 +187,7 @@ pub(super) async fn arrive(
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
     }
     if let Some(disks) = check.map(BTreeMap::from_iter) {
+        plan.warnings.extend(starting::short_room(parts).await);
         plan.notes = join_all(coming.iter().map(|vm| notes(parts, &state, from, vm, disks.get(&vm.id)))).await.concat();
     } else if plan.blockers.is_empty() {
         commit(&parts.node, SiteChange::Begin(Box::new(plan.run.clone()))).await?;

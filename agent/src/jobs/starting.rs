@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::Instant;
 
-use super::{ask_node, ask_peer};
+use super::{ask_node, ask_peer, room};
 use crate::decide::job::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
 use crate::decide::verb::runs_from_later;
 use crate::decide::{capacity, dating};
@@ -125,6 +125,7 @@ pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, ove
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
     give_nodes_of(parts, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    plan.warnings.extend(short_room(parts).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let none =
@@ -212,6 +213,11 @@ async fn going_back(
 /// Whether `vm` is at this site with a later content than that of the point `sequence`.
 fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
     state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
+}
+
+/// Short room only warns: a VM that can write little is better than none.
+pub(super) async fn short_room(parts: &Parts) -> Vec<String> {
+    room::findings(parts).await.into_iter().map(|short| format!("{}: {}", short.message, short.remedy)).collect()
 }
 
 /// Leaves out the VMs that would run twice.

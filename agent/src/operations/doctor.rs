@@ -20,7 +20,7 @@ use crate::decide::rotation_findings::RotationFact;
 use crate::decide::{silence, site};
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
-use crate::jobs::overview;
+use crate::jobs::{overview, room};
 use crate::node::Node;
 use crate::node::sight;
 use crate::vms::parts::Parts;
@@ -44,7 +44,8 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
     let watched = super::watching::findings(control);
     let dialled = cap_address::dial(node, &state, end);
-    let (site, noted, others, listed, dialled, left) = tokio::join!(
+    let (short, site, noted, others, listed, dialled, left) = tokio::join!(
+        timeout_at(end, Box::pin(room::findings(control))),
         timeout_at(end, overview::status(control)),
         timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
@@ -52,7 +53,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         dialled,
         timeout_at(end, storing::ended(control))
     );
-    facts.noted = [noted.unwrap_or_default(), watched].concat();
+    facts.noted = [noted.unwrap_or_default(), watched, short.unwrap_or_default()].concat();
     let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
     match left {
         Ok(Ok(left)) => facts.left = left,

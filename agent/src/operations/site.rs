@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
+use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
@@ -182,6 +183,10 @@ impl SiteOperations for Agent {
 
     async fn branch_export(&self, vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
         crate::vms::actions::branches::export(&self.control()?, &vm, request).await
+    }
+
+    async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {
+        jobs::removing::remove(&self.control()?, &vm, request).await
     }
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
-use crate::model::{Boot, DiskSpec, PromotionId, Proven, SiteRun, VmPlan};
+use crate::model::{Boot, DiskSpec, PointName, PromotionId, Proven, SiteRun, VmPlan};
 use crate::refusal::Refusal;
 
 /// A request of a paired cluster. It only ever concerns VMs that are replicated between the two.
@@ -103,6 +103,21 @@ pub enum JobRequest {
     ExportBranch(Form<5>, VmId, PromotionId, String),
     /// The disks of this branch of this VM are those with which this test or failover begins.
     BeginFrom(Form<5>, VmId, PromotionId, PromotionId),
+    /// An operator wants these points of this VM removed.
+    RemovePoints(Form<5>, VmId, Vec<PointName>),
+    /// How much room do your storage locations have?
+    Room(Form<5>),
+}
+
+/// The room at one storage location of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageRoom {
+    /// The location.
+    pub storage: StorageName,
+    /// The bytes that are free.
+    pub free: u64,
+    /// The bytes that replication leaves for failovers.
+    pub reserve: u64,
 }
 
 /// A branch that a node keeps.
@@ -212,4 +227,8 @@ pub enum JobAnswer {
     Former(Form<5>, StorageName, Vec<Point>),
     /// To Branches.
     Branches(Form<5>, Vec<KeptBranch>),
+    /// To RemovePoints: the bytes that have become free.
+    Freed(Form<5>, u64),
+    /// To Room.
+    Room(Form<5>, Vec<StorageRoom>),
 }

@@ -5,7 +5,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::{
     FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, KeptBranch, RunPlan, Sample, Signs, SiteAnswer,
-    SiteRequest,
+    SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
     Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, HistoryStep, Loss, Profile, Progress,
@@ -138,7 +138,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 13] {
+fn job_requests() -> [JobRequest; 15] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         JobRequest::Signs(vec![vm()]),
@@ -154,10 +154,12 @@ fn job_requests() -> [JobRequest; 13] {
         JobRequest::SeenBy(Form, vm(), UnixMillis(34)),
         JobRequest::ExportBranch(Form, vm(), promotion_id(), "/srv/back".into()),
         JobRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
+        JobRequest::RemovePoints(Form, vm(), vec![point_name()]),
+        JobRequest::Room(Form),
     ]
 }
 
-fn job_answers() -> [JobAnswer; 9] {
+fn job_answers() -> [JobAnswer; 11] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -180,6 +182,8 @@ fn job_answers() -> [JobAnswer; 9] {
         JobAnswer::Notes(Form, vec!["its disks return".into()]),
         JobAnswer::Former(Form, "default".parse().unwrap(), Vec::new()),
         JobAnswer::Branches(Form, vec![branch]),
+        JobAnswer::Freed(Form, 4096),
+        JobAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
     ]
 }
 

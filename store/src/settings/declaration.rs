@@ -71,6 +71,7 @@ impl Declaration {
             TIME_ZONE => Level(2),
             "application_points" | "notify_mail" | "notify_after" => Level(3),
             "drill" | "keep_days" | "recovery_target" => Level(4),
+            "failover_reserve" => Level(5),
             _ => Level::FIRST,
         }
     }
@@ -254,6 +255,14 @@ pub const DECLARATIONS: &[Declaration] = &[
         hyper_v: "",
         prose: "For how many days replicas keep points that their primary cannot remove: one a day for a week, then one a \
                 week. 0 removes them all. Set it at the replicas' cluster.",
+    },
+    Declaration {
+        key: "failover_reserve",
+        kind: Kind::Count { least: 0, most: 100_000 },
+        default: None,
+        hyper_v: "",
+        prose: "The GiB of each storage location that replication leaves free, so that VMs can start and write there after \
+                a failover. Without a value it is 5 % of the file system, up to 20 GiB. Set it at the replicas' cluster.",
     },
     Declaration {
         key: "drill",

@@ -1,5 +1,6 @@
 //! Recovery points.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, NodeName, VmId};
@@ -8,6 +9,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::hex::RootHex;
 use crate::shapes::{Utc, WaitSeconds};
+
+/// `point remove`: removes points from every node of this site, also kept ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PointRemove {
+    /// The points, by their numbers.
+    pub points: Vec<u64>,
+    /// Instead: all that arrived so long ago or earlier, but the newest and one that a VM runs from.
+    pub older_than_seconds: Option<u64>,
+    /// Only says which points are meant.
+    pub dry_run: bool,
+}
+
+/// Its answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointsRemoved {
+    /// The VM.
+    pub uuid: VmId,
+    /// The points.
+    pub points: Vec<u64>,
+    /// Those of them that were kept points.
+    pub kept: Vec<u64>,
+    /// What has become free on each node.
+    pub freed_bytes: BTreeMap<NodeName, u64>,
+    /// Nodes with a copy that do not answer, and so still have the points.
+    pub silent: Vec<NodeName>,
+}
 
 /// A row of `point list`, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::failure::ErrorBody;
 use super::next::Need;
+use super::point::{PointRemove, PointsRemoved};
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use super::vm::{RecoveryPoints, VmSelector};
 use super::{Caller, Utc};
@@ -52,6 +53,10 @@ pub trait SiteOperations: Send + Sync {
     /// Writes the disks of a branch as raw images.
     async fn branch_export(&self, _vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
         Err(Refusal::not_found("branch", &request.branch))
+    }
+    /// Removes recovery points.
+    async fn point_remove(&self, vm: VmSelector, _request: PointRemove) -> Result<PointsRemoved, Refusal> {
+        Err(Refusal::not_found("vm", &vm.to_string()))
     }
     /// The branches of a VM that the nodes of this site keep.
     async fn vm_branches(&self, _vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

@@ -16,6 +16,7 @@ pub(super) mod node;
 pub(super) mod notify;
 pub(super) mod peer;
 pub(super) mod point;
+mod point_remove;
 pub(super) mod seed;
 pub(super) mod settings;
 pub(super) mod site;

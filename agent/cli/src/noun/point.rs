@@ -6,6 +6,7 @@ use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::message::control::PointState;
 
+use super::point_remove::{self, Removal};
 use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
@@ -74,6 +75,8 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "DEVICE")]
         file_system: Option<String>,
     },
+    /// Removes recovery points from every node of this site, to free room. Kept points go too. The newest one stays.
+    Remove(Removal),
     /// Shows which bytes of each disk differ between two recovery points, in blocks of 4 KiB.
     Diff {
         /// The VM's name, its UUID, or the first 8 digits of that.
@@ -135,6 +138,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 session.ask_to_end(Method::POST, &path, Some(&request), None, "reading the guest's files").await?;
             session.print::<GuestFiles>(&answer)
         }
+        Verb::Remove(removal) => point_remove::run(removal, session).await,
         Verb::Diff { vm, from, to, limit } => {
             let path = route(&["vms", &vm.to_string(), "points", "diff"]);
             let request = PointDiff { from, to, limit };

@@ -88,6 +88,8 @@ mod moved_test;
 #[cfg(test)]
 mod rehash_test;
 #[cfg(test)]
+mod removal_test;
+#[cfg(test)]
 mod rewrite_test;
 #[cfg(test)]
 mod run_test;

@@ -136,8 +136,12 @@ impl Shared {
 
     /// Whether a point stays beside those that retention keeps.
     pub(super) fn is_retained(&self, sequence: u64) -> bool {
-        let is_base = self.held().bases.contains_key(&sequence);
-        is_base || self.wants.retains(sequence)
+        self.is_base(sequence) || self.wants.retains(sequence)
+    }
+
+    /// Whether a branch is based on a point.
+    pub(super) fn is_base(&self, sequence: u64) -> bool {
+        self.held().bases.contains_key(&sequence)
     }
 
     /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.

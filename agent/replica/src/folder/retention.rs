@@ -7,11 +7,12 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::Refusal;
+use landfall_proto::model::PointName;
+use landfall_proto::{Class, Refusal};
 
 use super::chain;
 use super::layout::{LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name};
-use super::manifest::RECOVERY_POINTS_MAX;
+use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
 use super::store::{ReplicaStore, list};
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
@@ -43,6 +44,40 @@ impl ReplicaStore {
         self.fold()?;
         self.collect()?;
         self.record_stamps()
+    }
+
+    /// Removes those of `points` that are listed, because a person has named them. Refused as a whole if one is needed.
+    pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
+        let refused = |message: String, remedy: &str| {
+            Err(Refusal::new(Class::Refused, "point_needed", message).field("point").remedy(remedy))
+        };
+        let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
+        let newest = self.manifest.newest().map(|point| point.sequence);
+        for number in self.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
+            if Some(number) == newest {
+                return refused(format!("point {number} is the newest"), "remove older ones");
+            }
+            if self.shared.is_read(number) {
+                let remedy = "end the test, failover, export or copy that reads it, or remove other points";
+                return refused(format!("point {number} is in use"), remedy);
+            }
+            if self.shared.is_base(number) {
+                let remedy = "`landfall failover status VM` shows the branch; discard it first, or remove other points";
+                return refused(format!("a branch is based on point {number}"), remedy);
+            }
+        }
+        if self.applying.is_some() {
+            let remedy = "repeat the command; if the storage is full, remove points of another VM first";
+            return refused("a change set is being applied to these points".to_owned(), remedy);
+        }
+        self.check_untouched()?;
+        let before = self.manifest.points.clone();
+        self.manifest.points.retain(|point| !is_named(point));
+        if let Err(refusal) = self.save() {
+            self.manifest.points = before;
+            return Err(refusal);
+        }
+        self.retain()
     }
 
     /// The place of the oldest point, if more than `keep` are listed and nobody reads it. Retained points do not count:

@@ -6,12 +6,13 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::site::KeptBranch;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{PointName, Replica};
 use landfall_replica::folder::branch::{Branch, described};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::image::durable;
 use landfall_store::State;
 
+use super::stored::size_of;
 use super::{Exported, Replicas};
 use crate::decide::former::stand_in;
 use crate::node::answers::fits;
@@ -89,6 +90,27 @@ impl Replicas {
             blocking(move || Ok(folders.iter().flat_map(|(_, folder)| described(folder)).map(kept).collect())).await?;
         all.truncate(fits(&all));
         Ok(all)
+    }
+
+    /// Removes points that an operator has named. Returns the bytes that have become free, and the newest point.
+    pub(crate) async fn remove_points(
+        &self,
+        vm: VmId,
+        points: Vec<PointName>,
+    ) -> Result<(u64, Option<Point>), Refusal> {
+        let _reading = self.read(vm);
+        let replica = self.history(vm).await?;
+        let mut store = self.store(&replica).await?.lock_owned().await;
+        let this = self.clone();
+        blocking(move || {
+            let before = size_of(store.folder());
+            let removed = store.remove_points(&points);
+            if this.node.state().replicas.contains(&vm) {
+                this.record(vm, replica.epoch, &store);
+            }
+            removed.map(|()| (before.saturating_sub(size_of(store.folder())), store.points().pop()))
+        })
+        .await
     }
 
     /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.

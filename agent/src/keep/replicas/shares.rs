@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_store::State;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::Replicas;
 use super::stored::size_of;
+use crate::decide::reserve;
 use crate::decide::share::{self, Limit, Room};
 use landfall_api::events::Happening;
 use landfall_replica::image::durable;
@@ -159,7 +161,30 @@ impl Replicas {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
         let limits = self.within_quota(&state, replica).into_iter().chain(self.beside_others(&state, replica, needed));
-        limits.min_by_key(|room| room.bytes)
+        limits.chain(self.before_reserve(&state, replica)).min_by_key(|room| room.bytes)
+    }
+
+    /// The room that leaves the reserve for failovers.
+    fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
+        let (free, size) = space(&self.folder(&replica.storage, replica.vm.id).ok()?)?;
+        let kept = Some(reserve::of(state.settings_values(), size)).filter(|kept| *kept > 0)?;
+        let is_beside = |vm: &VmId| state.replicas.get(vm).is_some_and(|one| one.storage == replica.storage);
+        let reserved: u64 =
+            self.shares.reserved.lock().iter().filter(|(vm, _)| is_beside(vm)).map(|(_, bytes)| bytes).sum();
+        let bytes = free.saturating_sub(kept).saturating_sub(reserved);
+        Some(Room { bytes, node: self.node.name.clone(), taken: 0, limit: Limit::Reserve(kept) })
+    }
+
+    /// The room at each storage location that can be measured.
+    pub(crate) fn storage_rooms(&self) -> Vec<StorageRoom> {
+        let state = self.node.state();
+        let measured = self.node.config.storage.iter().filter_map(|at| Some((at.name.clone(), space(&at.path)?)));
+        let room = |(storage, (free, size))| StorageRoom {
+            storage,
+            free,
+            reserve: reserve::of(state.settings_values(), size),
+        };
+        measured.map(room).collect()
     }
 
     /// The room on the fullest node that keeps `replica`. The holder decides for its copies, which refuse nothing.

@@ -49,7 +49,8 @@ impl Replicas {
             return;
         }
         let Ok(folder) = self.folder(&replica.storage, vm) else { return };
-        let looked = blocking(move || write_probe(&folder)).await;
+        let this = self.clone();
+        let looked = blocking(move || this.check_share(vm).and_then(|()| write_probe(&folder))).await;
         self.record_staging(vm, looked.as_ref().err());
     }
 }

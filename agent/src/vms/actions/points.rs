@@ -72,7 +72,7 @@ fn is_same(other: &Point, point: &Point) -> bool {
 }
 
 /// A VM whose replication has ended is known only by its UUID.
-pub(super) async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+pub(crate) async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
     match (resolve(&control.node, vm).await, vm.to_string().parse()) {
         (Err(_), Ok(id)) if !history::former(control, id).await.is_empty() => Ok(id),
         (resolved, _) => resolved,

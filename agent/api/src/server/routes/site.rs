@@ -10,6 +10,7 @@ use super::{Answer, Api};
 use crate::server::ask::{Ask, Named, parse};
 use crate::shapes::Caller;
 use crate::shapes::branch::BranchExport;
+use crate::shapes::point::PointRemove;
 use crate::shapes::run::{RunCancel, RunStart};
 use crate::shapes::site::{BootSet, PointFiles, SiteProtect};
 
@@ -28,6 +29,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/v1/vms/{vm}/branches", get(vm_branches))
         .route("/v1/vms/{vm}/branches/export", post(branch_export))
         .route("/v1/vms/{vm}/points/files", post(point_files))
+        .route("/v1/vms/{vm}/points/remove", post(point_remove))
 }
 
 /// Each line is an operation, with the name in its path and its body if it has them.
@@ -58,6 +60,7 @@ operations! {
     vm_branches(vm;);
     branch_export(vm; request: BranchExport);
     point_files(vm; request: PointFiles);
+    point_remove(vm; request: PointRemove);
 }
 
 async fn run_begin(

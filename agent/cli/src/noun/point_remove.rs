@@ -1,0 +1,78 @@
+//! `landfall point remove`.
+
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::client::route;
+use landfall_api::shapes::point::{PointRemove, PointsRemoved};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::{Class, Refusal};
+
+use crate::amount::{bytes, duration};
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::summary::Summary;
+use crate::table::{Facts, ToText, joined};
+
+#[derive(Debug, Args)]
+pub(crate) struct Removal {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// A point, by its number in `point list`. It can be given several times. Default: none. Example: --point 41
+    #[arg(long, value_name = "POINT", value_delimiter = ',', required_unless_present = "older_than")]
+    point: Vec<u64>,
+    /// All points that arrived here so long ago or earlier. Default: none. Example: --older-than 7d
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "point")]
+    older_than: Option<Duration>,
+    /// Only shows which points are meant. Default: off.
+    #[arg(long)]
+    dry_run: bool,
+    /// Does not ask. Default: off.
+    #[arg(long)]
+    yes: bool,
+}
+
+fn named(PointsRemoved { points, kept, .. }: &PointsRemoved) -> String {
+    let one = |point: &u64| format!("{point}{}", if kept.contains(point) { " (kept)" } else { "" });
+    points.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(), Ended> {
+    let Removal { vm, point, older_than, dry_run, yes } = removal;
+    let path = route(&["vms", &vm.to_string(), "points", "remove"]);
+    let older_than_seconds = older_than.map(|age| age.as_secs());
+    let mut request = PointRemove { points: point, older_than_seconds, dry_run: dry_run || !yes };
+    let mut answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
+    let meant: PointsRemoved = answer.shape()?;
+    if !dry_run && !yes && !meant.points.is_empty() {
+        let what = format!("These points of {vm} would be removed for good: {}", named(&meant));
+        if !session.console().can_ask() {
+            return Err(Refusal::new(Class::Refused, "not_confirmed", what).remedy("confirm with --yes").into());
+        }
+        session.console().confirm(&format!("{what}. Remove them?"))?;
+        // Only what the person has seen: more points may have become old meanwhile.
+        request = PointRemove { points: meant.points, ..PointRemove::default() };
+        answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
+    }
+    session.report(&answer, |removed: PointsRemoved| {
+        if removed.points.is_empty() {
+            return Summary::of(format!("{vm} has no point that is so old and can be removed."));
+        }
+        let freed = removed.freed_bytes.iter().map(|(node, freed)| format!("{node}: {} freed", bytes(*freed)));
+        let silent = removed.silent.iter().map(|node| format!("{node} does not answer: repeat this once it is back"));
+        let verb = if dry_run { "would be" } else { "are" };
+        Summary::of(format!("These points of {vm} {verb} removed: {}", named(&removed))).each("  ", freed.chain(silent))
+    })
+}
+
+impl ToText for PointsRemoved {
+    fn text(&self, style: &Style) -> String {
+        Facts::default()
+            .fact("uuid", self.uuid)
+            .fact("points", named(self))
+            .each("freed", self.freed_bytes.iter().map(|(node, freed)| format!("{node}: {}", bytes(*freed))))
+            .fact("silent", joined(&self.silent))
+            .text(style)
+    }
+}

@@ -1,0 +1,64 @@
+//! The room that replication leaves for the night, and what is said when it is short.
+
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::id::MemberId;
+use landfall_proto::message::site::StorageRoom;
+use landfall_store::State;
+use landfall_store::settings::{Values, effective};
+
+use super::share::size;
+
+/// By default this part of a file system is reserved, up to [`DEFAULT_MOST`].
+const DEFAULT_PART: u64 = 20;
+/// More would stop replication on large storage that is nearly full, and has worked so for years.
+const DEFAULT_MOST: u64 = 20 << 30;
+
+/// What helps where room is short.
+pub const FREE_ROOM: &str = "enlarge the storage, or remove points: `landfall point remove VM --older-than 1d`";
+
+/// The reserve on a file system of `bytes`.
+pub fn of(settings: &Values, bytes: u64) -> u64 {
+    let set = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
+    set.map_or((bytes / DEFAULT_PART).min(DEFAULT_MOST), |gibibytes| gibibytes << 30)
+}
+
+/// What is wrong with the room at one storage location of `member`.
+pub fn finding(state: &State, member: MemberId, room: &StorageRoom) -> Option<Finding> {
+    let StorageRoom { storage, free, reserve } = room;
+    let here = || state.replicas.values().filter(|one| one.storage == *storage && one.is_kept_at(member));
+    if free >= reserve || here().next().is_none() {
+        return None;
+    }
+    let node = &state.members.get(&member)?.node;
+    let writes = here().any(|one| state.vm(one.vm.id).promotion.is_some_and(|promotion| promotion.holder == member));
+    let (level, code, message) = match writes {
+        true => (
+            Level::Critical,
+            "failover_room_low",
+            format!("the VMs that are failed over to {node} can write only {} more", size(*free)),
+        ),
+        false => (
+            Level::Warning,
+            "reserve_used",
+            format!(
+                "{node} has {} free for what VMs write after a failover; its reserve is {}",
+                size(*free),
+                size(*reserve)
+            ),
+        ),
+    };
+    let about = format!("{node}:{storage}");
+    Some(Finding { level, code: code.to_owned(), about, message, remedy: FREE_ROOM.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_follows_the_size_unless_it_is_set() {
+        assert_eq!([100 << 30, 10 << 40].map(|bytes| of(&Values::new(), bytes)), [5 << 30, 20 << 30]);
+        let set = |value: &str| Values::from([("failover_reserve".to_owned(), value.to_owned())]);
+        assert_eq!([of(&set("0"), 1 << 40), of(&set("300"), 1 << 40)], [0, 300 << 30]);
+    }
+}
