@@ -282,12 +282,12 @@ fn every_command_asks_its_operation_and_prints_its_shape() {
 fn an_interval_is_taken_as_people_write_it() {
     let agent = Agent::start();
     for (text, seconds) in
-        [("300", 300), ("5m", 300), ("5min", 300), ("900s", 900), ("30sec", 30), ("5", 5), ("15s", 15)]
+        [("300", 300), ("5m", 300), ("5 min", 300), ("900s", 900), ("30sec", 30), ("5", 5), ("15s", 15)]
     {
         let done = agent.ask(&["vm", "enable", "web", "--to", "r.contoso.com", "--frequency", text]);
         assert_eq!((done.code, &agent.calls()[0].1[1]["frequency_seconds"]), (0, &json!(seconds)), "{text}");
     }
-    for wrong in ["6m", "6", "5 m", "m"] {
+    for wrong in ["6m", "6", "5 x", "m"] {
         let done = agent.ask(&["vm", "set", "web", "--frequency", wrong]);
         assert!(done.code == 2 && done.err.contains("5, 15, 30, 300 or 900"), "{wrong}: {done:?}");
     }

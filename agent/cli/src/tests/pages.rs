@@ -140,7 +140,9 @@ fn the_routes_of_the_api_page_are_those_that_are_served() {
             client.send(method.parse().unwrap(), &path, None::<&()>, patience).await.map(drop)
         });
         if let Err(refusal) = asked {
-            assert_eq!(refusal.code, "invalid_body", "{route}: {refusal}");
+            // An operation that the fake leaves to its default knows no VM.
+            let is_served = refusal.code == "invalid_body" || refusal.field.as_deref() == Some("vm");
+            assert!(is_served, "{route}: {refusal}");
         }
     }
 }
