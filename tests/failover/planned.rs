@@ -155,3 +155,27 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
     assert_eq!((guests(p1), guests(r1)), (1, 0));
     goes_on(r1);
 }
+
+#[test]
+fn a_disk_that_is_not_replicated_yet_arrives_with_its_vm() {
+    let (r, p, folder) = replicated(&["r1"]);
+    let (r1, p1) = (r.first(), p.first());
+    // The other site cannot learn of the new disk before the failover has begun.
+    r1.lose();
+    let content = vec![7; 1 << 20];
+    std::fs::write(folder.join("vdc.raw"), &content).unwrap();
+    let text = std::fs::read_to_string(folder.join("vm.toml")).unwrap();
+    std::fs::write(folder.join("new"), format!("{text}\n[[disk]]\ntarget = \"vdc\"\npath = \"vdc.raw\"\n")).unwrap();
+    std::fs::rename(folder.join("new"), folder.join("vm.toml")).unwrap();
+    eventually(LONG, "the disk to be seen", || p1.events().iter().any(|event| event["kind"] == "disks_not_followed"));
+    failover(p1, &["planned", WORK, "--yes"]).unwrap();
+    eventually(LONG, "the failover to wait for it", || status(p1)["fault"].to_string().contains("disk vdc"));
+    assert_eq!(guests(p1), 1, "the VM runs meanwhile");
+
+    r1.start();
+    r1.wait_ready();
+    at_step(r1, "running");
+    let exported = r.folder().join("arrived");
+    r1.cli(["point", "export", WORK, &exported.display().to_string()]);
+    assert!(std::fs::read(exported.join("vdc.raw")).unwrap() == content);
+}

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
-use landfall_proto::id::VmId;
-use landfall_proto::model::{Departure, DepartureState, FailoverStep, Primary};
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -15,9 +15,12 @@ use super::runs::silent;
 use super::there::{There, ask_there};
 use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_for};
+use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::node::question;
+use crate::send::record::Record;
 use landfall_api::events::Happening;
+use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
 /// How often the VM service's list and the sender's figures are polled.
@@ -88,8 +91,12 @@ impl Failover {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
             return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));
         }
+        if let Some(report) = self.node.vms.vm(vm) {
+            self.replicated_disks(&report)?;
+        }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
+        let disks = self.replicated_disks(&stopped)?;
         self.step(vm, Step::Sending, None);
         let acknowledged = || self.senders.figures(vm).and_then(|figures| figures.acknowledged);
         let before = acknowledged().map_or(0, |point| point.sequence);
@@ -98,6 +105,7 @@ impl Failover {
                 self.senders.hurry(vm);
                 if let Some(point) =
                     last_content(before, self.senders.sender_folder(vm).off_since(stopped.run), acknowledged().as_ref())
+                    && self.has_all(vm, point, &disks).await
                 {
                     return Some(point);
                 }
@@ -132,6 +140,40 @@ impl Failover {
             format!("the right to run {} is released to {} at point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
+    }
+
+    /// The guest's disks that are not excluded. Refused while one is not replicated at its full size: the VM would arrive
+    /// without it.
+    fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
+        let (state, vm) = (self.node.state(), report.vm.id);
+        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let is_due =
+            |disk: &&DiskSpec| is_disk_of_guest(disk.target.as_str()) && !primary.excluded.contains(&disk.target);
+        let is_sent = |disk: &DiskSpec| {
+            primary.vm.disks.iter().any(|sent| sent.target == disk.target && sent.bytes >= disk.bytes)
+        };
+        // A disk that can never be replicated is a standing warning, and stays behind.
+        let is_left_out = self.senders.figures(vm).is_some_and(|figures| figures.reading.0.left_out.is_some());
+        let due = || report.vm.disks.iter().filter(is_due).filter(|disk| !is_left_out || is_sent(disk));
+        let Some(disk) = due().find(|disk| !is_sent(disk)) else {
+            return Ok(due().map(|disk| disk.target.clone()).collect());
+        };
+        let message =
+            format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
+        Err(Refusal::new(Class::Failed, "not_sent", message).field("vm").remedy(format!(
+            "the failover goes on once it is; `landfall vm show {vm}` shows why not, and `landfall failover cancel {vm}` \
+             takes it back"
+        )))
+    }
+
+    /// Whether `point` has all of `disks`. Points go on without an added disk until that is copied.
+    async fn has_all(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
+        let folder = self.senders.folder(vm);
+        let sent = blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await;
+        sent.ok().flatten().is_none_or(|sent| {
+            let is_in_point = sent.tip.sequence <= point.sequence || sent.tip.root == point.root;
+            is_in_point && disks.iter().all(|disk| sent.disks.iter().any(|(target, _)| target == disk))
+        })
     }
 
     pub(super) async fn stop_primary(&self, vm: VmId) -> Result<(), Refusal> {

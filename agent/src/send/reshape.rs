@@ -20,7 +20,8 @@ impl Senders {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
-            let idle = primary.rivals.is_empty() && primary.stopped.is_none() && state.vm(vm).departure.is_none();
+            // Also while a planned failover prepares, which waits for this.
+            let idle = primary.rivals.is_empty() && primary.stopped.is_none() && !state.vm(vm).is_released();
             let Some(report) = node.vms.vm(vm).filter(|report| idle && fault(primary, report).is_none()) else {
                 continue;
             };
