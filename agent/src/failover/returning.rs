@@ -52,10 +52,11 @@ impl Failover {
         let mut guard = store.lock_owned().await;
         // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.
         self.replicas.record(vm, replica.epoch, &guard);
-        if let Some(report) = own {
+        if let Some(mut report) = own {
             if report.state != VmState::Stopped {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
-                return Err(Refusal::new(Class::Failed, "still_running", "the VM has just been stopped"));
+                // No error here: a run would see it for as long as the disks are read, and fail.
+                report = self.stopped(vm).await?;
             }
             let images = self.without_excluded(vm, report.images).await?;
             self.commit_room(&replica, images.clone()).await?;
