@@ -32,8 +32,10 @@ struct Write {
     side: usize,
     /// What its disk held.
     before: Content,
-    /// When it was on the disk; `None` if it has failed or is discarded.
+    /// When it was on the disk; `None` if it has failed.
     done_at: Option<Instant>,
+    /// Whether only a storage had it when a branch of its VM was discarded there. A point may outlast that branch.
+    is_discarded: bool,
 }
 
 /// A command that may start a VM from a point.
@@ -64,6 +66,8 @@ pub struct Vm {
     pub is_forked: bool,
     /// Whether somebody has chosen the other site's version, by `cancel` or `resolve`.
     pub may_return: bool,
+    /// Whether a run may start it from an older point at the site where it is.
+    pub may_go_back: bool,
     pub is_template: bool,
     pub is_deleted: bool,
 }
@@ -111,6 +115,7 @@ impl Vm {
             may_fork: None,
             is_forked: false,
             may_return: false,
+            may_go_back: false,
             is_template: false,
             is_deleted: false,
         }
@@ -140,7 +145,7 @@ impl Vm {
 impl Ledger {
     /// The number of a write that is about to be made.
     pub fn begin_write(&mut self, vm: usize, side: usize, before: Content) -> usize {
-        self.writes.push(Write { vm, side, before, done_at: None });
+        self.writes.push(Write { vm, side, before, done_at: None, is_discarded: false });
         self.writes.len()
     }
 
@@ -171,6 +176,7 @@ impl Ledger {
     pub fn at_rest(&mut self, phases: &Phases) {
         self.is_homecoming = false;
         for vm in &mut self.vms {
+            vm.may_go_back &= phases.of(vm.keeper, &vm.name) == "returning";
             vm.may_fork.take_if(|fork| phases.of(fork.side, &vm.name) == "receiving");
         }
     }
@@ -203,7 +209,8 @@ impl Ledger {
     ) -> Option<String> {
         let vm = &self.vms[number];
         let (name, other) = (vm.name.clone(), 1 - vm.keeper);
-        let (phase, found) = (phases.of(vm.keeper, &name), now[other].as_ref().map(contents));
+        let phase = phases.of(vm.keeper, &name);
+        let mut found = now[other].as_ref().map(contents);
         let run = |copy: &Option<Running>| copy.as_ref().map(|copy| (copy.host, copy.run.clone()));
         let is_new = found.is_some() && run(&now[other]) != run(&vm.running[other]);
         let has_let_go = ["leaving", "left", "returning", "receiving"].contains(&phase);
@@ -222,10 +229,19 @@ impl Ledger {
             assert!(now[vm.keeper].is_none(), "{name} runs twice: {vm:?}");
             assert_eq!(*found, vm.handed_over(other, found), "{name} has not arrived with what it wrote: {vm:?}");
             Some("without loss")
+        } else if now.iter().all(Option::is_none) && [phase, phases.of(other, &name)] == ["receiving", "sending"] {
+            found = Some(vm.handed_over(other, &Disks::new()));
+            Some("while it is off")
         } else {
             None
         };
         let vm = &mut self.vms[number];
+        let has_restarted = run(&now[vm.keeper]) != run(&vm.running[vm.keeper]);
+        if let Some(copy) = now[vm.keeper].as_ref().filter(|_| vm.may_go_back && has_restarted && how.is_none()) {
+            // What it has written since must be found in a branch.
+            vm.copies[vm.keeper] = contents(copy);
+            vm.disks_since = Instant::now();
+        }
         if let Some(how) = how {
             vm.pass_to(other);
             vm.is_forked = how == "from a point";
@@ -287,17 +303,15 @@ impl Ledger {
         found.extend(in_use.flat_map(Disks::values).flatten());
         let done = self.writes.iter().zip(1..).filter(|(write, _)| write.done_at.is_some());
         let mut missing: Content = done.map(|(_, number)| number).filter(|number| !found.contains(number)).collect();
-        let discarded = self.discarding.take();
+        let discarding = self.discarding.take();
+        for number in &missing {
+            let write = &mut self.writes[number - 1];
+            write.is_discarded |= Some((write.vm, write.side)) == discarding;
+        }
+        missing.retain(|number| !self.writes[number - 1].is_discarded);
         // An image may be renamed or merged just when it is looked for.
         eventually(PATIENCE, "each write to be in a disk, a point or a branch", || {
             self.find(world, &mut missing);
-            let is_discarded = |write: &Write| Some((write.vm, write.side)) == discarded;
-            for number in
-                missing.clone().into_iter().filter(|number| is_discarded(&self.writes[number - 1])).collect::<Vec<_>>()
-            {
-                self.writes[number - 1].done_at = None;
-                missing.remove(&number);
-            }
             if missing.is_empty() { Ok(()) } else { Err(format!("the writes {missing:?} are lost")) }
         });
     }

@@ -178,6 +178,7 @@ impl History<'_> {
                 vm.may_fork =
                     Some(Fork { is_newest: is_newest && fork.is_newest, ..fork }).filter(|_| vm.keeper != side);
             }
+            vm.may_go_back |= is(&there) && !is_named && line.contains("--before") && vm.keeper == side;
             let keeps_other = line.contains(if vm.keeper == side { "--keep there" } else { "--keep here" });
             let takes_back = is("site cancel") || is_named && (is("failover cancel") || keeps_other);
             vm.may_return |=
