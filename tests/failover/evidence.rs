@@ -154,7 +154,7 @@ fn a_failback_keeps_to_its_plan_and_leaves_bases_moved_disks_and_excluded_ones_a
     assert!(!moved.exists());
 }
 
-fn attach(folder: &Path, target: &str, image: &Path) {
+pub fn attach(folder: &Path, target: &str, image: &Path) {
     let text = fs::read_to_string(folder.join("vm.toml")).unwrap();
     fs::write(folder.join("new"), format!("{text}\n[[disk]]\ntarget = \"{target}\"\npath = {image:?}\n")).unwrap();
     fs::rename(folder.join("new"), folder.join("vm.toml")).unwrap();

@@ -2,6 +2,7 @@
 
 use landfall_kit::process::{Cluster, Port, Relay, eventually, pair};
 
+use crate::evidence::attach;
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, insist, quick, records, refused,
     replicated, run_images, runs, status, workload,
@@ -164,9 +165,7 @@ fn a_disk_that_is_not_replicated_yet_arrives_with_its_vm() {
     r1.lose();
     let content = vec![7; 1 << 20];
     std::fs::write(folder.join("vdc.raw"), &content).unwrap();
-    let text = std::fs::read_to_string(folder.join("vm.toml")).unwrap();
-    std::fs::write(folder.join("new"), format!("{text}\n[[disk]]\ntarget = \"vdc\"\npath = \"vdc.raw\"\n")).unwrap();
-    std::fs::rename(folder.join("new"), folder.join("vm.toml")).unwrap();
+    attach(&folder, "vdc", "vdc.raw".as_ref());
     eventually(LONG, "the disk to be seen", || p1.events().iter().any(|event| event["kind"] == "disks_not_followed"));
     failover(p1, &["planned", WORK, "--yes"]).unwrap();
     eventually(LONG, "the failover to wait for it", || status(p1)["fault"].to_string().contains("disk vdc"));
