@@ -20,9 +20,9 @@ use crate::{Agent, Seams};
 use landfall_api::events::Happening;
 use landfall_api::server::{LocalSocket, serve};
 use landfall_api::shapes::Operations;
+use landfall_vm::attach::service_socket;
 use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
-use landfall_vm::config::{Faults, NodeConfig, NodeFile, VmServiceKind};
-use landfall_vm::directory::service_socket;
+use landfall_vm::config::{Faults, NodeConfig, NodeFile};
 use landfall_vm::service::VmService;
 
 /// The filter if `LANDFALL_LOG` is unset: consensus and gossip repeat themselves about every dead peer.
@@ -150,18 +150,13 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
 /// Asks the guests of a `directory` VM service to shut down, because their host does. libvirt has a unit for its own.
 pub fn shut_down_guests(file: &Path) -> Result<(), Vec<Refusal>> {
     start_log();
-    if let Some(service) = load(file)?.vm_service.filter(|service| service.kind == VmServiceKind::Directory) {
-        landfall_vm::directory::shutdown::with_host(&service.path, &*Seams::machine().outside.clock);
-    }
+    landfall_vm::attach::shut_down_guests(&load(file)?, &*Seams::machine().outside.clock);
     Ok(())
 }
 
 /// Checks a node's file, and whether this host has what its VM service needs; every fault of either.
 pub fn check(file: &Path) -> Result<(), Vec<Refusal>> {
-    let Some(VmServiceKind::Libvirt(config)) = load(file)?.vm_service.map(|service| service.kind) else {
-        return Ok(());
-    };
-    let missing = runtime()?.block_on(landfall_vm::libvirt::missing(&config));
+    let missing = runtime()?.block_on(landfall_vm::attach::missing(&load(file)?));
     let faults: Vec<Refusal> = missing.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
     if faults.is_empty() { Ok(()) } else { Err(faults) }
 }

@@ -24,8 +24,6 @@ pub mod failover;
 #[doc(hidden)]
 pub mod gossip;
 #[doc(hidden)]
-pub mod jobs;
-#[doc(hidden)]
 pub mod keep;
 #[doc(hidden)]
 pub mod member;
@@ -37,6 +35,8 @@ pub mod operations;
 pub mod send;
 #[doc(hidden)]
 pub mod serve;
+#[doc(hidden)]
+pub mod site;
 mod systemd;
 #[doc(hidden)]
 pub mod vms;

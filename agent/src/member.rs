@@ -38,8 +38,8 @@ use crate::cluster::owner::farewells;
 use crate::cluster::owner::flapping;
 use crate::cluster::owner::levels;
 use crate::cluster::owner::loss;
-use crate::decide::node_loss::DownSince;
-use crate::decide::twins::Twin;
+use crate::decide::cluster::node_loss::DownSince;
+use crate::decide::cluster::twins::Twin;
 use crate::failover::{Failover, rights};
 use crate::gossip::{GossipInbox, View};
 use crate::keep::copies;
@@ -103,20 +103,20 @@ impl MemberSetup {
 
 /// Everything that the node's connections are handed to.
 fn services_of(
-    control: Parts,
+    parts: Parts,
     gossip: &GossipInbox,
     receiver: &Receiver,
     identity_files: &IdentityFiles,
 ) -> Arc<Services> {
     Arc::new(Services {
-        control,
+        parts,
         gossip: gossip.clone(),
         receiver: receiver.clone(),
         identity_files: identity_files.clone(),
     })
 }
 
-fn control_of(node: &Node, identity_files: &IdentityFiles) -> Parts {
+fn parts_of(node: &Node, identity_files: &IdentityFiles) -> Parts {
     let (replicas, senders) = (Replicas::new(node.clone()), Senders::new(node.clone()));
     let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
     let placements = Placements::default();
@@ -204,7 +204,7 @@ impl Membership {
             since: Instant::now(),
         };
         renewal::know_the_time(&node);
-        let control = control_of(&node, &identity_files);
+        let control = parts_of(&node, &identity_files);
         let Parts { replicas, senders, failover, .. } = control.clone();
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
@@ -224,7 +224,7 @@ impl Membership {
         membership.hold_replicas(&node, replicas, receiver);
         membership.act(&node, senders.run());
         membership.act(&node, failover.run());
-        membership.act(&node, crate::jobs::run(membership.control.clone()));
+        membership.act(&node, crate::site::run(membership.control.clone()));
         membership.listen(&node, &services);
         Ok(membership)
     }

@@ -122,8 +122,29 @@ impl Calls {
         request: &Q,
         deadline: Duration,
     ) -> Result<A, CallError> {
-        let max = alpn.frame_max();
-        let frame = frame::encode(request, max).map_err(|error| CallError::Protocol(error.to_string()))?;
+        self.call_within(least, to, (alpn, alpn.frame_max()), request, deadline).await
+    }
+
+    /// As [`Calls::call`], for a control request whose answer may have a whole site run.
+    pub async fn call_for_run<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        to: &Target,
+        request: &Q,
+        deadline: Duration,
+    ) -> Result<A, CallError> {
+        self.call_within(Level::FIRST, to, (Alpn::Control, crate::limits::RUN_FRAME_MAX), request, deadline).await
+    }
+
+    /// `max` bounds the answer.
+    async fn call_within<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        least: Level,
+        to: &Target,
+        (alpn, max): (Alpn, usize),
+        request: &Q,
+        deadline: Duration,
+    ) -> Result<A, CallError> {
+        let frame = frame::encode(request, alpn.frame_max()).map_err(|error| CallError::Protocol(error.to_string()))?;
         let needs = frame::level(&frame).max(least);
         let end = Instant::now() + deadline;
         let attempts = async {

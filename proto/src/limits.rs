@@ -8,6 +8,9 @@ use std::time::Duration;
 /// smaller by their own bounds.
 pub const CONTROL_FRAME_MAX: usize = 80 * 1024;
 
+/// The longest answer that has a whole site run: 2,000 rows of less than a kilobyte. Only who asked for one reads it.
+pub const RUN_FRAME_MAX: usize = 2 * 1024 * 1024;
+
 /// A data frame: one extent of content, or the hashes of one comparison, each with its header.
 pub const DATA_FRAME_MAX: usize = 1024 * 1024;
 

@@ -11,6 +11,7 @@ use crate::code::Code;
 
 /// How a script should take a refusal: the exit code of the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Class {
     /// Tried and failed; the same call may work later (exit 1).
@@ -41,6 +42,7 @@ impl Class {
 /// A refusal or failure: nothing was changed. Where that cannot be known, since the owner was lost on the way, the message
 /// says so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {
     /// The exit code's class.
     pub class: Class,

@@ -26,6 +26,7 @@ const ADDRESSES_MAX: usize = 3;
 
 /// How a node was reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Route {
     /// Over UDP, at an address that it announces to its cluster.

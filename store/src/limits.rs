@@ -17,8 +17,13 @@ pub const PRIMARIES: usize = 8192;
 /// Replications that were ended and whose other cluster is to be notified: more than one table of VMs that all end
 /// while their cluster is away is not remembered.
 pub const FAREWELLS: usize = PRIMARIES;
-/// VMs that came here by a failover and are replicated neither way any more: each keeps its lineage.
+/// VMs that came here by a failover and are replicated neither way any more: each keeps its lineage. From level 5 on
+/// [`ORIGINS`] takes its place.
 pub const DETACHED: usize = 1024;
+/// VMs that have come from another site, and whose home or old copy is remembered.
+pub const ORIGINS: usize = PRIMARIES;
+/// Sites that have an old copy of one VM, and are remembered.
+pub const OLD_COPIES: usize = 4;
 /// Branches of a VM that were dropped and are remembered: a message about one of them may be seconds late, not months.
 pub const DROPPED_BRANCHES: usize = 64;
 /// Stopped VMs that one answer names: 17 bytes each, in a control frame of 64 KiB.
@@ -99,6 +104,8 @@ pub const FILES_LISTED: usize = 4096;
 
 /// Site runs that are remembered: four years of weekly drills.
 pub const SITE_RUNS: usize = 200;
+/// Rows of all those runs together, about 200 bytes each.
+pub const RUN_ROWS: usize = 40_000;
 
 /// Arrival times that are remembered of a replica beside its kept points: one an hour for two days.
 pub const ARRIVALS: usize = 48;

@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, join_up, owner, primaries, replicas, text};
 
-/// Losses that make a node one that comes and goes (`landfall_agent::decide::flapping`).
-const LOSSES: usize = landfall_agent::decide::flapping::LOSSES;
+/// Losses that make a node one that comes and goes (`landfall_agent::decide::cluster::flapping`).
+const LOSSES: usize = landfall_agent::decide::cluster::flapping::LOSSES;
 
 /// What `asked` lists of `node`.
 fn listed(asked: &Node, node: &Node) -> Result<Value, String> {

@@ -76,12 +76,7 @@ fn an_owner_that_limps_accuses_nobody_and_the_cluster_goes_on() {
     let late = VmFolder::new("placed meanwhile").disk("vda", 1 << 20, 9);
     late.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), late.name());
-    // One request waits 20 s for an owner, and the slow node can win the election again several times.
-    let enable = ["vm", "enable", late.name(), "--to", R_CAP, "--frequency", "30", "--timeout", "120s"];
-    eventually(LONG, "an owner that places the replica", || {
-        let enabled = p.first().try_cli(enable);
-        enabled.inspect_err(|failure| assert_eq!(failure.code, "broker_unreachable", "{failure}"))
-    });
+    p.first().cli(["vm", "enable", late.name(), "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
     nobody_else_is_accused(&r, slow);
     drop(limp);
     eventually(LONG, "the node that limped to be up again", || {

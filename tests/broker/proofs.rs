@@ -7,8 +7,8 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, flip, goes_on, join_up, newest, number, one_to_one, pause_at, primaries,
-    put, replicas, testing, workload,
+    LONG, SOON, WORK, check, enable, export, flip, goes_on, join_up, newest, number, one_to_one, primaries, put,
+    replicas, testing, workload,
 };
 
 /// How far apart points are here: many change sets.
@@ -42,7 +42,7 @@ fn older_points_are_an_interval_apart_and_the_newest_is_always_the_last_change_s
         if older.len() >= 3 { Ok(()) } else { Err(format!("{points:?}")) }
     });
     // Lest new points push these out.
-    pause_at(r.first(), p.first());
+    r.first().pause_replica(WORK, p.first());
     let points = listed(r.first());
     // Half an interval is the least that lies between two, and change sets came meanwhile.
     let numbers: Vec<u64> = points.iter().map(|point| number(&point["point"])).collect();
@@ -73,7 +73,7 @@ fn a_flipped_bit_is_named_its_points_are_refused_and_the_newest_is_compared_with
     assert_eq!((failure.exit, failure.code.as_str()), (4, "not_found"), "{failure}");
 
     // While nothing is taken, so that only reading finds it.
-    pause_at(r1, p.first());
+    r1.pause_replica(WORK, p.first());
     let head = newest(r1, WORK).unwrap();
     flip(r1);
     let point = head.to_string();
@@ -109,7 +109,7 @@ fn a_flipped_bit_is_named_its_points_are_refused_and_the_newest_is_compared_with
 fn a_node_reads_its_points_back_by_itself_and_finds_what_is_damaged() {
     let (p, r) = replicated();
     let r1 = r.first();
-    pause_at(r1, p.first());
+    r1.pause_replica(WORK, p.first());
     assert!(listed(r1).iter().all(|point| point["verified_at"].is_null()), "a week has not gone by");
     for bad in ["scrub_interval=1m", "scrub_rate=-1", "scrub_rate=fast", "point_interval=1s", "point_interval=2d"] {
         assert_eq!(r1.try_cli(["settings", "set", bad]).unwrap_err().exit, 2, "{bad}");

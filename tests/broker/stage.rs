@@ -159,12 +159,6 @@ pub fn goes_on(node: &Node, vm: &str) -> u64 {
     last
 }
 
-/// Pauses the workload at the replica's site, and waits for its sender: a change set that had arrived whole still lands.
-pub fn pause_at(replica: &Node, primary: &Node) {
-    replica.cli(["vm", "pause", WORK]);
-    eventually(LONG, "the sender to meet the pause", || primary.cli(["vm", "show", WORK])["state"] == "suspended");
-}
-
 /// Where `node` says that the replica is received.
 pub fn holder(node: &Node, vm: &str) -> String {
     text(&node.cli(["vm", "locate", vm])["node"])

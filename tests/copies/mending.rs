@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::pair::{held_by, in_sync, other, reasons, replicated};
 use crate::stage::{
-    LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, join_up, newest, pause_at, primaries, put,
-    replicas, testing, workload,
+    LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, join_up, newest, primaries, put, replicas,
+    testing, workload,
 };
 
 fn states(node: &Node) -> Vec<Value> {
@@ -38,7 +38,7 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
     let held = r.node(&holder(r.first(), WORK));
     let second = other(&r, held.name());
     // While nothing is taken, so that only reading finds it.
-    pause_at(held, p.first());
+    held.pause_replica(WORK, p.first());
     let head = settled(held);
 
     flip(held);
@@ -72,7 +72,7 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
     every_point_restores(held);
 
     // Both, at the same place.
-    pause_at(held, p.first());
+    held.pause_replica(WORK, p.first());
     settled(held);
     flip_at_once(&[second, held]);
     let failure = held.try_cli(["point", "verify", WORK, "--wait"]).unwrap_err();
@@ -138,7 +138,7 @@ fn a_file_that_cannot_be_opened_is_made_anew_out_of_the_other_copy_and_replicati
     for (node, told) in [(held, "point_repaired"), (second, "copy_joined")] {
         let before = events(node).matches(told).count();
         // Paused so that the file is the newest one until it is spoilt; the next change set finds it.
-        pause_at(held, p.first());
+        held.pause_replica(WORK, p.first());
         spoil(node, settled(held));
         held.cli(["vm", "resume", WORK]);
         goes_on(held, WORK);
@@ -172,7 +172,7 @@ fn a_point_that_is_damaged_beyond_repair_keeps_its_replica_neither_from_moving_n
     let held = r.node(&holder(r.first(), WORK));
     let to = other(&r, held.name());
     goes_on(held, WORK);
-    pause_at(held, p.first());
+    held.pause_replica(WORK, p.first());
     let head = eventually(LONG, "a point", || newest(held, WORK));
     flip(held);
     // Nobody knows yet: the node that copies finds it, the holder names it, and the rest is proven as ever.

@@ -62,13 +62,13 @@ fn a_site_that_never_comes_back_is_given_up_and_its_vm_is_the_clusters_own() {
     // Should the site come back after all, nothing is placed beside the VM, and it says what is to be done.
     p1.start();
     p1.wait_ready();
-    eventually(LONG, "the old site to be told", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        let told = shown["health_reasons"].to_string();
-        if told.contains("since a failover") { Ok(()) } else { Err(shown.to_string()) }
-    });
+    at_step(p1, "branched");
+    let barred = p1.try_cli(["vm", "disable", WORK]).unwrap_err();
+    assert!(barred.code == "branched" && format!("{barred:?}").contains("--keep there"), "{barred}");
+    insist(p1, &["resolve", WORK, "--keep", "there", "--yes"], &[]);
+    eventually(LONG, "the old copy to stop", || guests(p1) == 0);
+    eventually(LONG, "its replication to end", || p1.try_cli(["vm", "disable", WORK]));
     assert_eq!(r1.family().with_argument("write"), guest);
-    p1.cli(["vm", "disable", WORK]);
 }
 
 #[test]

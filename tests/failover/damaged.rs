@@ -6,9 +6,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{
-    LONG, WORK, failover, goes_on, guests, node_of, pause_at, refused, replicated, run_images, twice, workload,
-};
+use crate::stage::{LONG, WORK, failover, goes_on, guests, node_of, refused, replicated, run_images, twice, workload};
 
 /// Where the guest never writes, and how much of it is looked for in the replica's files.
 const STILL: std::ops::Range<usize> = 5000..5064;
@@ -39,7 +37,7 @@ fn spoil(node: &Node, disk: &Path) {
 fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     let r1 = r.first();
     twice(r1);
-    pause_at(r1, p.first());
+    r1.pause_replica(WORK, p.first());
     eventually(LONG, "every point to be on both", || {
         let points = r1.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
         let both = |point: &serde_json::Value| point["copies"].as_array().is_some_and(|nodes| nodes.len() == 2);
@@ -103,7 +101,7 @@ fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
     let (r, p, disks) = replicated(&["r1"]);
     let r1 = r.first();
     goes_on(r1);
-    pause_at(r1, p.first());
+    r1.pause_replica(WORK, p.first());
     spoil(r1, &disks);
     assert_eq!(r1.try_cli(["point", "verify", WORK, "--timeout", "50s"]).unwrap_err().code, "damaged");
     refused(r1, &["test", WORK], "damaged");

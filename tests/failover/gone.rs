@@ -4,7 +4,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
 
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, authorize, enable, failover, goes_on, guests, is, node_of, quick,
-    refused, replicated, run_images, runs, status, twice, workload,
+    refused, replicated, run_images, runs, twice, workload,
 };
 
 #[test]
@@ -93,11 +93,7 @@ fn a_vm_whose_node_is_gone_for_good_is_replicated_back_to_another_node_of_its_cl
     };
     assert!(blocked("primary_unknown", "`landfall node remove p1`"));
     decided(p2, &["node", "remove", "p1"]);
-    assert!(blocked("no_disks", &format!("`landfall vm enable {} --to {P_CAP}`", workload("").uuid())));
-    decided(p2, &["vm", "disable", WORK]);
-    assert_eq!(status(r1)["step"], "completed", "the VM runs on");
-    r1.cli(["vm", "disable", WORK]);
-    r1.cli(["vm", "enable", WORK, "--to", P_CAP, "--frequency", "30"]);
+    eventually(LONG, "the reversal", || failover(r1, &["reverse", WORK, "--timeout", "50s"]));
     goes_on(p2);
     is(p2, "replica");
     assert_eq!((guests(r1), guests(p2)), (1, 0));

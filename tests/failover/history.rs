@@ -40,7 +40,8 @@ fn a_vm_that_its_primary_has_moved_here_is_read_drilled_and_started_as_it_was() 
 
     assert_eq!(failover(r1, &["test", WORK, "--point", &point, "--timeout", "50s"]).unwrap()["point"], number);
     failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
-    assert_eq!(r1.cli(["site", "drill", "--before", before])["vms"][0]["point"], number);
+    assert_eq!(r1.try_cli(["site", "drill", "--before", before]).unwrap_err().code, "nothing_proven");
+    assert_eq!(r1.cli(["site", "status", "last"])["vms"][0]["point"], number);
     eventually(LONG, "the tests to leave nothing", || run_images(r1, "test").is_empty() && guests(r1) == 1);
 
     refused(r1, &["unplanned", WORK, "--point", &point, "--yes"], "runs_here");

@@ -3,8 +3,8 @@
 use landfall_kit::process::{Cluster, eventually, pair};
 
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, WORK, authorize, goes_on, pause_at, points, quick, records_of_newest, records_of_point,
-    replicated, runs, workload,
+    LANDFALL, LONG, R_CAP, WORK, authorize, goes_on, points, quick, records_of_newest, records_of_point, replicated,
+    runs, workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
@@ -41,7 +41,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     let failure = takes_over(&["--recovery-points", "4"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "primary_still_sends"), "{failure}");
     assert!(failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
-    pause_at(r1, p1);
+    r1.pause_replica(WORK, p1);
     let failure = takes_over(&[]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
     let kept = points(r1).unwrap();

@@ -1,5 +1,7 @@
 //! Planned failover: the right to run goes over, and nothing is lost.
 
+use std::path::Path;
+
 use landfall_kit::process::{Cluster, Port, Relay, eventually, pair};
 
 use crate::evidence::attach;
@@ -101,8 +103,9 @@ fn a_planned_failover_that_cannot_get_across_is_cancelled_and_the_vm_goes_on() {
     assert_eq!(guests(r1), 0);
 }
 
-/// Two clusters with a replicated VM, and the way to the replica's agent: disks go past it.
-fn replicated_behind_a_relay() -> (Cluster, Cluster, Relay) {
+/// Two clusters with a replicated VM, and the way to the replica's agent: disks go past it. The VM does not stop
+/// before the file `gate` exists.
+fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut spec = quick("r1");
     let relay = Relay::before(Port::Control, &mut spec);
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).create();
@@ -115,7 +118,8 @@ fn replicated_behind_a_relay() -> (Cluster, Cluster, Relay) {
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
-    workload("").create_in(&p.first().vm_path()).unwrap();
+    let lingers = format!("sh -c 'trap \"\" TERM; until [ -e {} ]; do sleep 0.05; done' & true", gate.display());
+    workload(&lingers).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
     goes_on(r.first());
@@ -124,12 +128,15 @@ fn replicated_behind_a_relay() -> (Cluster, Cluster, Relay) {
 
 #[test]
 fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_side() {
-    let (r, p, relay) = replicated_behind_a_relay();
+    let folder = tempfile::tempdir().unwrap();
+    let gate = folder.path().join("may-stop");
+    let (r, p, relay) = replicated_behind_a_relay(&gate);
     let (r1, p1) = (r.first(), p.first());
 
     // R takes the right to run, and what it says of that is lost: the operator at P sees a release that nobody has taken.
     failover(p1, &["planned", WORK, "--yes"]).unwrap();
     relay.leave_unanswered(p1);
+    std::fs::write(&gate, "").unwrap();
     at_step(r1, "running");
     assert_eq!((status(p1)["step"].as_str(), guests(p1), guests(r1)), (Some("released"), 0, 1));
     failover(p1, &["cancel", WORK]).unwrap();

@@ -13,18 +13,19 @@ use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP, aut
 /// The VMs in boot order, each with the pause of its guest, by which its process is known.
 const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
 
+/// A node with `testing` in its file.
+pub fn spec(node: &str, testing: &str) -> NodeSpec {
+    let mut spec = NodeSpec::new(node);
+    spec.config
+        .insert("testing".to_owned(), format!("interval_ms = 300\n{testing}").parse::<toml::Table>().unwrap().into());
+    // As all guests of the tests, that of `guestfish` runs without KVM.
+    spec.environment.push(("LIBGUESTFS_BACKEND_SETTINGS".to_owned(), "force_tcg".to_owned()));
+    spec
+}
+
 /// Both sites, each with a way to the other; `testing` shortens their times.
 pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
-    let spec = |node: &str| {
-        let mut spec = NodeSpec::new(node);
-        spec.config.insert(
-            "testing".to_owned(),
-            format!("interval_ms = 300\n{testing}").parse::<toml::Table>().unwrap().into(),
-        );
-        // As all guests of the tests, that of `guestfish` runs without KVM.
-        spec.environment.push(("LIBGUESTFS_BACKEND_SETTINGS".to_owned(), "force_tcg".to_owned()));
-        spec
-    };
+    let spec = |node: &str| spec(node, testing);
     let r = r_nodes.iter().fold(Cluster::of(LANDFALL, "Away", R_CAP), |cluster, node| cluster.spec(spec(node))).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1")).start();
     pair(&p, &r);
@@ -33,7 +34,7 @@ pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
     (r, p)
 }
 
-fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
+pub fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
     let guest = [LANDFALL, "guest", "write", "--offset", GUEST_OFFSET, "--length", GUEST_LENGTH, "--pause-us", pause];
     let vm = VmFolder::new(name).disk("vda", 2 << 20, 1).disk("vdb", 2 << 20, 2);
     vm.command([wrapper, &guest, &["--disk", "vda.raw", "--disk", "vdb.raw"]].concat())
@@ -41,7 +42,7 @@ fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
         .unwrap()
 }
 
-fn running(cluster: &Cluster, pause: &str) -> usize {
+pub fn running(cluster: &Cluster, pause: &str) -> usize {
     cluster.nodes().iter().map(|node| node.family().with_argument(pause).len()).sum()
 }
 
@@ -72,13 +73,13 @@ fn protected(r: &Cluster, p: &Cluster, wrapper: &[&str]) -> [PathBuf; 3] {
     folders
 }
 
-fn are_sent(node: &Node, count: usize) {
+pub fn are_sent(node: &Node, count: usize) {
     until(node, &["vm", "list"], "their points", |vms| {
         all(vms, count, |vm| vm["state"] == "replicating" && vm["last_point_at"].is_string())
     });
 }
 
-fn column(run: &Value, field: &str) -> Value {
+pub fn column(run: &Value, field: &str) -> Value {
     run["vms"].as_array().unwrap().iter().map(|vm| vm[field].clone()).collect()
 }
 
@@ -93,7 +94,7 @@ fn description(folder: &Path) -> String {
     fs::read_to_string(folder.join("vm.toml")).unwrap()
 }
 
-fn findings(node: &Node) -> String {
+pub fn findings(node: &Node) -> String {
     node.call(["doctor", "-o", "json"]).stdout
 }
 
@@ -122,7 +123,9 @@ fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
     );
 
     // Nothing can ask these guests, and a drill says so.
-    let drill = r1.cli(["site", "drill"]);
+    assert_eq!(r1.try_cli(["site", "drill"]).unwrap_err().code, "nothing_proven");
+    let drill = r1.cli(["site", "status", "last"]);
+    assert_eq!(drill["state"], "failed");
     assert_eq!(column(&drill, "result"), json!(["unproven", "unproven", "off", "unproven"]));
     assert!(drill["vms"][0]["verify_seconds"].is_u64(), "{drill}");
     let report = r1.call(["site", "report"]).stdout;

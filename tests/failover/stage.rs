@@ -137,12 +137,6 @@ pub fn goes_on(node: &Node) -> u64 {
     last
 }
 
-/// Pauses the workload at the replica's site, and waits for its sender: a change set that had arrived whole still lands.
-pub fn pause_at(replica: &Node, primary: &Node) {
-    replica.cli(["vm", "pause", WORK]);
-    eventually(LONG, "the sender to meet the pause", || primary.cli(["vm", "show", WORK])["state"] == "suspended");
-}
-
 /// `failover status` at a node.
 pub fn status(node: &Node) -> Value {
     node.cli(["failover", "status", WORK])

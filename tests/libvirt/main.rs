@@ -8,15 +8,18 @@
 
 mod application;
 mod backups;
+mod clustering;
 mod definition;
 mod demo;
 mod events;
 mod failing_over;
 mod guest;
 mod histories;
+mod homecoming;
 mod hosts;
 mod idle;
 mod images;
+mod indirect;
 mod instants;
 mod job;
 mod kills;
@@ -26,6 +29,8 @@ mod marks;
 mod migrating;
 mod operators;
 mod oracle;
+mod pacemaker;
+mod raw_disks;
 mod replicas;
 mod replicating;
 mod site;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
 
 use landfall_kit::process::{Cluster, eventually};
 
@@ -40,6 +41,16 @@ impl Oracle {
         let at = content.len() - 4096 - usize::from(self.writes) * 17 * 4096 % content.len();
         machine.write(disk, self.writes, &format!("-f {at} 4096"));
         content[at..at + 4096].fill(self.writes);
+        self.record();
+    }
+
+    /// Writes the first block of `disk` in its raw `image`, past QEMU.
+    pub fn write_image(&mut self, image: &str, disk: &str) {
+        self.writes = self.writes % 255 + 1;
+        let block = &mut self.disks.get_mut(disk).expect("a disk")[..4096];
+        block.fill(self.writes);
+        let mut file = fs::OpenOptions::new().write(true).open(image).expect("an image");
+        file.write_all(block).and_then(|()| file.sync_all()).expect("an image");
         self.record();
     }
 

@@ -1,22 +1,23 @@
 //! Raw files and block devices.
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{Cluster, eventually, pair};
 use landfall_kit::volume::Volume;
 
 use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site::Users;
-use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, goes_on, listed, reading, replicated, shows};
+use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP};
+use crate::stage::{allow_return, cluster, clusters, goes_on, listed, node, reading, replicated, shows};
 use crate::{site, site_with};
 
 #[test]
-fn volumes_are_replicated_with_and_without_tracking_and_come_home() {
+fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
     let test = "volumes are replicated";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some((plain, wrapped)) = Volume::new(test, 4 << 20).zip(Volume::new(test, 4 << 20)) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = (Machine::at(&site, host, MAIL), Oracle::default());
-    // As docs/libvirt.md has it.
+    // As the refusal of an untracked volume advises.
     let front = machine.folder.join("front.qcow2");
     let options = format!("data_file={}.none,data_file_raw=on", front.display());
     image(&["create", "-f", "qcow2", "-o", &options, path(&front), "4M"]);
@@ -28,9 +29,8 @@ fn volumes_are_replicated_with_and_without_tracking_and_come_home() {
     replicated(&r, &p);
     ["vda", "vdb"].into_iter().for_each(|disk| oracle.write(&machine, disk));
     oracle.arrives(&r, "writes to both");
-    let shown = shows(p.first(), "tracking", |shown| reading(shown, "vda") == Some((true, 0)));
-    assert_eq!(reading(&shown, "vdb"), Some((false, 4 << 20)));
-    assert!(shown["notes"].to_string().contains("data_file_raw=on"), "{shown}");
+    shows(p.first(), "tracking", |shown| ["vda", "vdb"].map(|disk| reading(shown, disk)) == [Some((true, 0)); 2]);
+    assert!(host.virsh(&["dominfo", MAIL]).contains("monitor"), "libvirt calls the VM tainted");
 
     host.virsh(&["destroy", MAIL]);
     allow_return(&p);
@@ -42,9 +42,15 @@ fn volumes_are_replicated_with_and_without_tracking_and_come_home() {
 }
 
 #[test]
-fn a_large_raw_disk_is_refused_with_its_remedies_and_taken_on_request() {
+fn without_the_monitor_a_large_raw_disk_is_refused_with_its_remedies_and_taken_on_request() {
     let Some(site) = site_with("a large raw disk", &["p1", "r1"], Users::Nobody) else { return };
-    let (host, (_r, p)) = (&site.hosts()[0], clusters(&site));
+    let host = &site.hosts()[0];
+    let mut spec = node(&site, host);
+    spec.config.insert("qemu_monitor".to_owned(), false.into());
+    let r = cluster(&site, "Cluster-R", R_CAP, "r");
+    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start();
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
     let machine = Machine::at(&site, host, MAIL);
     let file = machine.folder.join("large.raw");
     image(&["create", "-f", "raw", path(&file), "8193M"]);
@@ -58,4 +64,5 @@ fn a_large_raw_disk_is_refused_with_its_remedies_and_taken_on_request() {
     assert_eq!(enable(&["--untracked", "--frequency", "30"]).unwrap_err().exit, 2);
     assert_eq!(enable(&["--untracked"]).unwrap()["frequency_seconds"], 900);
     shows(p.first(), "a point", |shown| !shown["durable_point"].is_null());
+    assert!(!host.virsh(&["dominfo", MAIL]).contains("monitor"));
 }

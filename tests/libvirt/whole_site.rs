@@ -41,25 +41,25 @@ pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
 }
 
 /// Runs a command as a person's pipe gets it, and prints both.
-fn typed(node: &Node, line: &str) {
+pub fn typed(node: &Node, line: &str) {
     let answer = node.call_within(5 * LONG, line.split(' '));
     println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
     assert_eq!(answer.code, Some(0));
 }
 
 #[track_caller]
-fn until(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+pub fn until(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     eventually(2 * LONG, line, || {
         let answer = node.try_cli(line.split(' ')).map_err(|failure| failure.to_string())?;
         if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
     })
 }
 
-fn column(rows: &Value, field: &str) -> Value {
+pub fn column(rows: &Value, field: &str) -> Value {
     rows.as_array().unwrap().iter().map(|row| row[field].clone()).collect()
 }
 
-fn are_sent(node: &Node, count: usize) {
+pub fn are_sent(node: &Node, count: usize) {
     until(node, "vm list", |vms| column(vms, "state") == json!(vec!["replicating"; count]));
 }
 

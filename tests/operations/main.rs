@@ -34,14 +34,36 @@ fn succeeds(command: &mut Command) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
+/// Generates a client of the API with its types, as `Api.js` and `Api.d.ts` in a new folder.
+fn generated_client(test: &str) -> Option<tempfile::TempDir> {
+    let generator = program(test, &format!("{FETCHED}/operations/node_modules/.bin/swagger-typescript-api"))?;
+    let folder = tempfile::tempdir().unwrap();
+    let options = ["--path", "docs/openapi.json", "--js", "--union-enums", "--silent", "--output"];
+    succeeds(Command::new(generator).args(options).arg(folder.path()));
+    std::fs::write(folder.path().join("package.json"), r#"{"type": "module"}"#).unwrap();
+    Some(folder)
+}
+
+#[test]
+fn a_generated_client_lists_vms_and_the_page_fits_its_types() {
+    let Some(client) = generated_client("a generated client") else { return };
+    let strictly = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--target", "es2022", "agent/api/page/page.js"];
+    let mut tsc = Command::new(format!("{FETCHED}/operations/node_modules/.bin/tsc"));
+    succeeds(tsc.args(strictly).arg("--baseUrl").arg(client.path()));
+
+    let (r, _p, _) = stage::replicated(&["r1"]);
+    let mut node = Command::new("node");
+    let listed = node.arg("tests/operations/client.mjs").arg(client.path().join("Api.js")).arg(r.first().socket());
+    let listed = listed.output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&listed.stdout).trim(), stage::WORK, "{listed:?}");
+}
+
 #[test]
 fn the_page_leads_through_a_lost_site_and_home_again() {
-    let (test, modules) = ("the page", format!("{FETCHED}/operations/node_modules"));
-    let Some((chromium, tsc)) = program(test, "chromium").zip(program(test, &format!("{modules}/.bin/tsc"))) else {
-        return;
-    };
-    let strictly = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--target", "es2022", "agent/api/page/page.js"];
-    succeeds(Command::new(tsc).args(strictly));
+    let modules = format!("{FETCHED}/operations/node_modules");
+    let found =
+        program("the page", &format!("{modules}/playwright-core")).and_then(|_| program("the page", "chromium"));
+    let Some(chromium) = found else { return };
     let mut node = Command::new("node");
     node.args(["tests/operations/page.cjs", LANDFALL]).arg(chromium).arg(format!("{FETCHED}/operations/pictures"));
     succeeds(node.env("NODE_PATH", modules));
@@ -65,6 +87,26 @@ fn a_guest_outlives_all_that_happens_to_the_packages() {
     let mut script = Command::new("unshare");
     script.args(["--mount", "--net", "tests/operations/packages.sh", &system, &guest]).arg(work.path());
     succeeds(script.env("PROGRAM", std::env::var("LANDFALL_PACKAGED").as_deref().unwrap_or(LANDFALL)));
+}
+
+#[test]
+fn hosts_with_their_own_kernels_live_through_a_disaster_under_apparmor_and_selinux() {
+    if landfall_kit::rounds(0, 1) == 0 {
+        return say_skipped("real hosts", "they take half an hour, and belong to the long form");
+    }
+    let work = tempfile::Builder::new().prefix("landfall-hosts-").tempdir_in(FETCHED).unwrap();
+    let image = format!("{FETCHED}/operations/hosts");
+    succeeds(Command::new("tests/operations/hosts/image").arg(&image));
+    let built = Command::new("packaging/build").env("PROGRAM", LANDFALL).env("OUT", work.path()).output().unwrap();
+    assert!(built.status.success(), "{built:?}");
+    let packages = String::from_utf8(built.stdout).unwrap();
+    for security in ["apparmor", "selinux"] {
+        let folder = work.path().join(security);
+        std::fs::create_dir(&folder).unwrap();
+        let mut story = Command::new("unshare");
+        story.args(["--net", "tests/operations/hosts/story", &image]).arg(folder);
+        succeeds(story.args([packages.lines().next().unwrap(), security]));
+    }
 }
 
 #[test]

@@ -33,14 +33,20 @@ const rows = page => page.locator("#vms h3").allInnerTexts();
 
 /** On a desk and on a telephone at night: nothing sticks out, and axe finds nothing against a screen reader or weak eyes. */
 async function inspect(page, name) {
-  for (const [width, colorScheme] of [[1100, "light"], [400, "dark"]]) {
+  for (const [width, colorScheme] of [
+    [1100, "light"],
+    [400, "dark"],
+  ]) {
     await page.setViewportSize({ width, height: 800 });
     await page.emulateMedia({ colorScheme });
     await page.locator(colorScheme === "dark" ? "html.dark" : "html:not(.dark)").waitFor();
     await page.screenshot({ path: `${pictures}/${name}-${width}.png`, fullPage: name !== "failover" });
     assert(await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), `${name} is too wide`);
     const { violations } = await page.evaluate(`${axe.source}; axe.run()`);
-    assert.deepEqual(violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html}`), []);
+    assert.deepEqual(
+      violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html}`),
+      [],
+    );
   }
 }
 
@@ -66,7 +72,10 @@ async function theSettings(page) {
   await page.getByLabel("Accept replicas").waitFor();
   assert.equal(await page.getByRole("group", { name: "Other" }).count(), 0, "a setting has no group");
   await page.getByLabel("Recovery target").fill("20m");
-  for (const [value, answer] of [["<b>x</b>", "'<b>x</b>'"], ["7m", "Saved"]]) {
+  for (const [value, answer] of [
+    ["<b>x</b>", "'<b>x</b>'"],
+    ["7m", "Saved"],
+  ]) {
     await page.getByLabel("Alert after").fill(value);
     await press(page, "Save");
     await sees(page, answer);
@@ -102,7 +111,8 @@ async function oneVm(home, away) {
 }
 
 async function aQuietDay(home, away) {
-  await sees(away, "This site could take over from Cluster-P now");
+  await sees(away, "This site could not take over all of Cluster-P");
+  await sees(away, "1 VM of Cluster-P without a replica");
   assert(!away.url().includes("token"));
   await home.getByRole("button", { name: "Protect: mail" }).waitFor();
   assert.deepEqual(await rows(home), ["mail", "dns", "db", VM]);
@@ -121,8 +131,8 @@ async function aQuietDay(home, away) {
 
   for (const label of ["Drill now…", "Drill now"]) await press(away, label);
   const [report] = await Promise.all([away.waitForEvent("download"), press(away, "Report of the drill")]);
-  assert.match(readFileSync(await report.path(), "utf8"), /within the target of 20 min/);
-  await sees(away, "0 of 4 proven");
+  assert.match(readFileSync(await report.path(), "utf8"), /No VM has booted, so these are unproven/);
+  await sees(away, "0 of 4 VMs booted, 4 unproven");
   await away.getByRole("button", { name: "End the test" }).first().waitFor({ state: "hidden" });
   await inspect(away, "healthy");
 }
@@ -148,14 +158,18 @@ async function theNight(home, away, switchPower) {
   // The agent answers before its VM service has said which old copies run, which would block the plan.
   await away.evaluate(async () => {
     const [{ ask }, { pause }] = await Promise.all([import("./agent.js"), import("./elements.js")]);
-    const isFree = () => ask("site/runs", "POST", { goal: "failback", dry_run: true }).then(run => run.blockers.length === 0, () => false);
+    const isFree = () =>
+      ask("site/runs", "POST", { goal: "failback", dry_run: true }).then(
+        run => run.blockers.length === 0,
+        () => false,
+      );
     for (const end = Date.now() + 90_000; Date.now() < end && !(await isFree()); ) await pause(0.2);
   });
   await press(away, "Bring it home…");
   await confirm(away, "Bring it home", HOME);
   await sees(home, "The failback of 4 VMs is under way");
   await inspect(home, "failback");
-  await sees(home, "Cluster-R could take over from this site now");
+  await sees(home, "Every VM is protected at Cluster-R, but that is not proven");
 }
 
 async function main() {

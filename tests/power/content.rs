@@ -10,7 +10,8 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::{
-    BLOCK_BYTES, Baseline, Comparison, HashIndex, IndexWriter, Question, Readable, Run, content_root, scan, send_ranges,
+    BLOCK_BYTES, Baseline, Comparison, HashIndex, IndexWriter, Question, Readable, Stretch, content_root, scan,
+    send_ranges,
 };
 
 /// The disks' sizes: many blocks, and an end within a block.
@@ -95,10 +96,10 @@ impl Readable for Memory {
         self.0.len() as u64
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let zeroes = self.0[offset as usize..(offset + max) as usize].iter().take_while(|byte| **byte == 0).count();
         let hole = zeroes as u64 >= BLOCK_BYTES || zeroes as u64 == max;
-        Ok(Run { hole, length: if hole { zeroes as u64 } else { (zeroes as u64 + BLOCK_BYTES).min(max) } })
+        Ok(Stretch { hole, length: if hole { zeroes as u64 } else { (zeroes as u64 + BLOCK_BYTES).min(max) } })
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

@@ -204,3 +204,31 @@ fn points_leave_room_for_the_night_and_can_be_removed() {
     r1.cli(["failover", "unplanned", "work", "--force", "--yes"]);
     eventually(LONG, "the alert", || found("failover_room_low"));
 }
+
+#[test]
+fn a_second_copy_leaves_the_reserve_too() {
+    let r = cluster("R", &["r1", "r2"]).create();
+    let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
+    let [Some(_one), Some(_two)] = storages.each_ref().map(|storage| Small::mount(storage)) else {
+        return say_skipped("the reserve beside a second copy", "only root can mount a small file system");
+    };
+    start(&r);
+    let p = cluster("P", &["p1"]).start();
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let disk = VmFolder::new("work").disk("vda", 4 << 20, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
+    eventually(SOON, "the VM to be enabled", || p.first().try_cli(["vm", "enable", "work", "--to", r.cap()]));
+    let shown = || r.first().cli(["vm", "show", "work"]);
+    let has_copies =
+        |count| eventually(LONG, "its copies", || shown()["in_sync"].as_array().map(Vec::len) == Some(count));
+    has_copies(2);
+    let storage = &storages[usize::from(r.first().cli(["vm", "locate", "work"])["node"] == "r1")];
+    let free = || rustix::fs::statvfs(storage).map(|room| room.f_bavail * room.f_frsize).unwrap();
+    // Its reserve is 8 MiB, and the changes would fit into the file system.
+    fs::write(storage.join("ballast"), vec![7; free() as usize - (9 << 20)]).unwrap();
+    File::options().write(true).open(&disk).unwrap().write_all(&random_bytes(4 << 20, 2)).unwrap();
+    has_copies(1);
+    assert!(free() > 7 << 20, "{} bytes are free", free());
+    fs::remove_file(storage.join("ballast")).unwrap();
+    has_copies(2);
+}

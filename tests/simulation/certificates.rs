@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use landfall_agent::cluster::membership::renewal::ends_at;
-use landfall_agent::decide::renewal::is_due;
+use landfall_agent::decide::cluster::renewal::is_due;
 use landfall_kit::sim::{WALL_START, Weather};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_agent::cluster::owner;
-use landfall_agent::decide::succession;
+use landfall_agent::decide::cluster::succession;
 use landfall_agent::node::sight;
 use landfall_api::shapes::broker::BrokerMove;
 use landfall_api::shapes::operations::Operations;

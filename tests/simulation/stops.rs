@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_agent::decide::placement::NodeState;
+use landfall_agent::decide::keep::placement::NodeState;
 use landfall_agent::node::sight;
 use landfall_kit::sim::Weather;
 use landfall_proto::id::VmId;

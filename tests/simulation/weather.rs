@@ -65,7 +65,7 @@ fn a_rough_network_never_gives_two_owners_and_one_once_it_is_calm() {
 const LASTS: (u64, u64) = (10, 24 * 60);
 
 /// The lives of such clusters.
-const LIVES: (u64, u64) = (20, 20);
+const LIVES: (u64, u64) = (5, 20);
 
 /// How often it is looked whom the owner holds for dead: it takes a node five seconds to become so.
 const DEATHS_LOOK: Duration = Duration::from_millis(250);

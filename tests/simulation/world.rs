@@ -42,7 +42,7 @@ const UNBIND_DEADLINE: Duration = Duration::from_secs(30);
 /// The step in which conditions are looked at.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// What the nodes' clocks gain in a million: a machine's clock may be off by a thousandth either way (decide/lease.rs).
+/// What the nodes' clocks gain in a million: a machine's clock may be off by a thousandth either way (decide/cluster/lease.rs).
 /// The founder's is slow: it believes in its lease for longest.
 const SKEW_PPM: [i64; 3] = [-1000, 0, 1000];
 

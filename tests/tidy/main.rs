@@ -3,6 +3,7 @@
 //! Each rule is a function of the files, with a test of its own that plants a breach. Files that do not exist yet break no
 //! rule.
 
+mod codes;
 mod imports;
 mod rules;
 mod tree;
@@ -48,6 +49,16 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
     }
     assert_eq!(breaches("agent/src/keep/a.rs", "use crate::node::{send, Node}; use super::send; // crate::send"), 0);
     assert_eq!(breaches("agent/src/unlisted/a.rs", ""), 1);
+}
+
+#[test]
+fn only_the_programs_that_start_a_vm_service_name_it() {
+    hold(&rules::vm_services(&Tree::here()));
+    let breaches = |path, text| rules::vm_services(&planted(path, text)).len();
+    assert_eq!(breaches("agent/src/keep/a.rs", "use landfall_vm::libvirt::has_disk;"), 1);
+    assert_eq!(breaches("agent/vm/src/libvirt/a.rs", "use crate::directory::HOLD_MAX;"), 1);
+    assert_eq!(breaches("agent/vm/src/directory/a.rs", "use super::super::libvirt;"), 1);
+    assert_eq!(breaches("agent/vm/src/libvirt/a.rs", "use crate::libvirt::virsh;"), 0);
 }
 
 #[test]
@@ -145,6 +156,7 @@ fn modules_say_what_they_are_and_bear_the_name_of_a_thing() {
     hold(&rules::modules(&Tree::here()));
     assert_eq!(rules::modules(&planted("agent/src/ut\u{69}l.rs", "//! Things.")).len(), 1);
     assert_eq!(rules::modules(&planted("agent/src/a.rs", "fn f() {}")).len(), 1);
+    assert_eq!(rules::modules(&planted("agent/src/a_test.rs", "//! A.")).len(), 1);
     assert!(rules::modules(&planted("agent/src/a.rs", "//! A.\nfn f() {}")).is_empty());
 }
 
@@ -160,4 +172,24 @@ fn no_code_decides_by_the_text_of_a_message() {
     hold(&rules::decisions_by_text(&Tree::here()));
     assert_eq!(rules::decisions_by_text(&planted("agent/src/a.rs", "note.message.starts_with(DISK)")).len(), 1);
     assert_eq!(rules::decisions_by_text(&planted("agent/api/page/a.js", "one.remedy?.includes('x')")).len(), 1);
+}
+
+#[test]
+fn every_code_is_on_its_page_with_a_meaning() {
+    let tree = Tree::here();
+    let page = codes::page(&tree);
+    if std::env::var_os("LANDFALL_WRITE_DOCS").is_some() {
+        std::fs::write(codes::PAGE, &page).unwrap();
+    }
+    let unexplained: Vec<&str> = page.lines().filter(|row| row.ends_with("|  |")).collect();
+    assert!(unexplained.is_empty(), "{} lacks their meanings: {unexplained:#?}", codes::PAGE);
+    assert!(
+        tree.text(codes::PAGE) == Some(&page),
+        "{} is stale: run this test with LANDFALL_WRITE_DOCS=1",
+        codes::PAGE
+    );
+
+    let source = ("agent/src/a.rs", r#"Refusal::new(Class::Refused, "new_one", "why").field("vm")"#);
+    let planted = Tree::of([(codes::PAGE, "|---|---|---|\n| `gone` |  | Gone. |\n"), source]);
+    assert_eq!(codes::page(&planted), "|---|---|---|\n| `new_one` | 3 |  |\n");
 }

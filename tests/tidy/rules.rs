@@ -46,7 +46,7 @@ const AGENT_ORDER: [&str; 18] = [
     "seams",
     "member",
     "serve",
-    "jobs",
+    "site",
     "vms",
     "failover",
     "send",
@@ -120,6 +120,25 @@ pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
             if rank(other) < rank(own) {
                 breaches.push(Trespass::new(path, 0, format!("{other} is above {own}")));
             }
+        }
+    }
+    breaches
+}
+
+/// Neither the agent nor what lies beside the two VM services names one of them. The programs that start them do.
+pub fn vm_services(tree: &Tree) -> Vec<Trespass> {
+    const SRC: &str = "agent/vm/src/";
+    const STARTERS: [&str; 2] = ["agent/src/main.rs", "agent/vm/src/attach/process.rs"];
+    let sources = tree.sources("agent/src/").chain(tree.sources(SRC));
+    let mut breaches = Vec::new();
+    for (path, text) in sources.filter(|(path, _)| !is_test(path) && !STARTERS.contains(path)) {
+        let module = if path.starts_with(SRC) { module_of(SRC, path) } else { Vec::new() };
+        let own = if path.starts_with(SRC) { named(&module, text) } else { Vec::new() };
+        for service in ["libvirt", "directory"].into_iter().filter(|service| module.first() != Some(service)) {
+            let foreign = format!("landfall_vm::{service}");
+            let is_named = own.iter().any(|path| path.first().is_some_and(|first| first == service))
+                || code_lines(without_tests(text)).any(|(_, line)| line.contains(&foreign));
+            breaches.extend(is_named.then(|| Trespass::new(path, 0, format!("names the VM service {service}"))));
         }
     }
     breaches
@@ -275,6 +294,9 @@ pub fn modules(tree: &Tree) -> Vec<Trespass> {
         if let Some(part) = path.trim_end_matches(".rs").split('/').find(|part| NAMELESS.contains(part)) {
             breaches.push(Trespass::new(path, 0, format!("{part} says nothing")));
         }
+        if path.ends_with("_test.rs") {
+            breaches.push(Trespass::new(path, 0, "a file of tests ends in tests.rs"));
+        }
         if !is_test(path) && !text.trim_start().starts_with("//!") {
             breaches.push(Trespass::new(path, 1, "does not say what it is"));
         }
@@ -283,12 +305,11 @@ pub fn modules(tree: &Tree) -> Vec<Trespass> {
 }
 
 /// Whether a source is one of tests as a whole.
-fn is_test(path: &str) -> bool {
+pub fn is_test(path: &str) -> bool {
     path.starts_with("tests/") && !path.starts_with("tests/kit/src/")
         || path.contains("/tests/") && !path.starts_with("tests/kit/src/")
         || path.ends_with("/tests.rs")
         || path.ends_with("_tests.rs")
-        || path.ends_with("_test.rs")
         || path.contains("/test_")
 }
 

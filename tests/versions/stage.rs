@@ -21,7 +21,7 @@ pub fn released(test: &str) -> Vec<PathBuf> {
     let mut programs: Vec<PathBuf> =
         std::env::split_paths(&named).filter(|path| !path.as_os_str().is_empty()).collect();
     if programs.is_empty() {
-        say_skipped(test, "LANDFALL_RELEASED names no older program");
+        say_skipped(test, "there is no older program: tests/versions/build makes them");
     }
     programs.sort_by_cached_key(|program| version(program));
     programs

@@ -44,10 +44,12 @@ async function exchange(method, path, body, take) {
   if (channel) {
     const request = channel.request({ method, path, body, headers }).stream((/** @type {string} */ piece) => void take(piece));
     // Cockpit does not stream the body of a failure: it is a second argument, which `await` would drop.
-    return new Promise((done, failed) => request.then(done, (/** @type {unknown} */ cause, text = "") => {
-      take(text);
-      failed(cause);
-    }));
+    return new Promise((done, failed) =>
+      request.then(done, (/** @type {unknown} */ cause, text = "") => {
+        take(text);
+        failed(cause);
+      }),
+    );
   }
   const response = await fetch(path, { method, body: body || null, headers: { ...headers, Authorization: `Bearer ${token()}` } });
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();

@@ -20,7 +20,8 @@ function places(times) {
 }
 
 /** @param {string[]} times */
-const axis = times => make("div", { className: "axis" }, make("small", {}, clock(times[0])), make("small", {}, clock(times[times.length - 1])));
+const axis = times =>
+  make("div", { className: "axis" }, make("small", {}, clock(times[0])), make("small", {}, clock(times[times.length - 1])));
 
 /** @param {string} title @param {Sample[]} samples @param {"lag_seconds" | "bytes"} key @param {(value: number) => string} words */
 export function chart(title, samples, key, words) {
@@ -32,7 +33,13 @@ export function chart(title, samples, key, words) {
     const box = { x: `${place * (100 - width)}%`, y: `${100 - height}%`, width: `${width}%`, height: `${height}%` };
     return shape("rect", box, shape("title", {}, `${clock(times[at])}: ${words(samples[at][key])}`));
   });
-  return make("figure", {}, make("figcaption", {}, `${title}, at most ${words(most)}`), shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars), axis(times));
+  return make(
+    "figure",
+    {},
+    make("figcaption", {}, `${title}, at most ${words(most)}`),
+    shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars),
+    axis(times),
+  );
 }
 
 /** The points as dots, the kept ones filled. @param {Point[]} points @param {number} chosen @param {(point: number) => void} choose */
@@ -40,7 +47,11 @@ export function timeLine(points, chosen, choose) {
   const times = points.map(point => point.taken_at);
   const dots = places(times).map((place, at) => {
     const { point, kept_at: kept } = points[at];
-    const dot = shape("circle", { cx: `${3 + 94 * place}%`, cy: 16, r: point === chosen ? 11 : 6, class: kept ? "kept" : "" }, shape("title", {}, clock(times[at])));
+    const dot = shape(
+      "circle",
+      { cx: `${3 + 94 * place}%`, cy: 16, r: point === chosen ? 11 : 6, class: kept ? "kept" : "" },
+      shape("title", {}, clock(times[at])),
+    );
     dot.addEventListener("click", () => choose(point));
     return dot;
   });

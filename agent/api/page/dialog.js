@@ -12,10 +12,13 @@ export const close = () => dialog.close();
 
 /** @param {string} title @param {Child[]} content @param {Child[]} buttons */
 export const view = (title, content, ...buttons) =>
-  make("form", { onsubmit: event => event.preventDefault() },
+  make(
+    "form",
+    { onsubmit: event => event.preventDefault() },
     make("h2", { id: "dialog-title", tabIndex: -1 }, title),
     ...content,
-    make("div", { className: "buttons" }, ...buttons, choice("Close", close)));
+    make("div", { className: "buttons" }, ...buttons, choice("Close", close)),
+  );
 
 /**
  * Shows `doing` until `task` has the next view, or closes the dialog if it has none.

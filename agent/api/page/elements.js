@@ -82,7 +82,13 @@ export const sentence = text =>
 /** @param {unknown} refusal what `ask` has thrown, or the agent has named @param {Child[]} more */
 export function refused(refusal, ...more) {
   const { message, remedy } = /** @type {Refusal} */ (refusal);
-  return make("div", { className: "card critical" }, make("strong", {}, ...sentence(message)), remedy && make("p", {}, ...sentence(remedy)), ...more);
+  return make(
+    "div",
+    { className: "card critical" },
+    make("strong", {}, ...sentence(message)),
+    remedy && make("p", {}, ...sentence(remedy)),
+    ...more,
+  );
 }
 
 /** @param {number} count */
@@ -91,7 +97,10 @@ export const machines = count => (count === 1 ? "1 VM" : `${count} VMs`);
 /** The time alone if it is of today. @param {string} utc */
 export function clock(utc) {
   const date = new Date(utc);
-  return date.toLocaleString(undefined, { dateStyle: date.toDateString() === new Date().toDateString() ? undefined : "medium", timeStyle: "short" });
+  return date.toLocaleString(undefined, {
+    dateStyle: date.toDateString() === new Date().toDateString() ? undefined : "medium",
+    timeStyle: "short",
+  });
 }
 
 /** @param {string} label @param {() => void} onclick @param {Partial<HTMLButtonElement>} more */

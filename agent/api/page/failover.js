@@ -12,39 +12,53 @@ import { choice, lossText, make, refused, sentence, sign, time } from "./element
 /** The agent's actions. @type {Record<string, Step>} */
 const STEPS = {
   unplanned: {
-    label: "Bring up here", request: { action: "unplanned" }, typed: true,
+    label: "Bring up here",
+    request: { action: "unplanned" },
+    typed: true,
     says: "Do this only if the VM is down at its own site. If only the line is down, it would run twice.",
   },
   test: {
-    label: "Try it here", request: { action: "test" },
+    label: "Try it here",
+    request: { action: "test" },
     says: "A copy starts without a network. Replication goes on, and nothing is lost.",
   },
   stop_test: {
-    label: "End the test", request: { action: "stop_test" },
+    label: "End the test",
+    request: { action: "stop_test" },
     says: "A test of this VM exists here. Ending it discards what the test has written.",
   },
   complete: {
-    label: "Make it final", request: { action: "complete" },
+    label: "Make it final",
+    request: { action: "complete" },
     says: "The VM is failed over to this site. Check that it works first: afterwards you cannot choose an older recovery point.",
   },
   cancel: {
-    label: "Take it back", request: { action: "cancel" }, typed: true,
+    label: "Take it back",
+    request: { action: "cancel" },
+    typed: true,
     says: "This undoes the failover. If the VM has run at the replica's site, all that it has written there is lost.",
   },
   reverse: {
-    label: "Replicate back", request: { action: "reverse" },
+    label: "Replicate back",
+    request: { action: "reverse" },
     says: "The VM is here and has no replica. Once the other site answers, this sends it what differs.",
   },
   keep_here: {
-    label: "Keep this site's VM", request: { action: "resolve", keep: "here" }, typed: true,
+    label: "Keep this site's VM",
+    request: { action: "resolve", keep: "here" },
+    typed: true,
     says: "Both sites have a version of the VM. The other site's is stopped; its disks stay readable.",
   },
   keep_there: {
-    label: "Keep the other site's VM", request: { action: "resolve", keep: "there" }, typed: true,
+    label: "Keep the other site's VM",
+    request: { action: "resolve", keep: "there" },
+    typed: true,
     says: "Both sites have a version of the VM. This site's is stopped; its disks stay readable.",
   },
   planned: {
-    label: "Move to other site", request: { action: "planned" }, typed: true,
+    label: "Move to other site",
+    request: { action: "planned" },
+    typed: true,
     says: "The VM shuts down here and starts at the other site. Nothing is lost. After a failover, this brings it home.",
   },
 };
@@ -59,8 +73,12 @@ const again = vm => choice("Check again", () => work(vm, "Checking…", () => ne
 /** @param {Vm} vm @param {string} place @param {string} className */
 export function button(vm, place, className) {
   const action = (vm.next?.site === "here" && vm.next.action) || "";
-  const label = action === "enable" ? "Protect" : STEPS[action]?.label ?? "Next step";
-  return choice(`${label}…`, () => work(vm, "Checking…", () => next(vm)), { id: `${place}-${vm.uuid}`, className, ariaLabel: `${label}: ${vm.name}` });
+  const label = action === "enable" ? "Protect" : (STEPS[action]?.label ?? "Next step");
+  return choice(`${label}…`, () => work(vm, "Checking…", () => next(vm)), {
+    id: `${place}-${vm.uuid}`,
+    className,
+    ariaLabel: `${label}: ${vm.name}`,
+  });
 }
 
 /** The button for a test or a failover from one point. @param {Vm} vm @param {string} name @param {() => number} point */
@@ -100,32 +118,49 @@ async function offer(vm, name, choices, lead, point) {
     work(vm, "working… It goes on if you close this.", async () => {
       await send({ name: confirmed, wait_seconds: WAIT_SECONDS });
       return next(vm, label);
-    }));
-  const lost = name === "unplanned" && plan.taken_at &&
+    }),
+  );
+  const lost =
+    name === "unplanned" &&
+    plan.taken_at &&
+    plan.loss_seconds !== null &&
     `You lose all that the VM has written after ${time(plan.taken_at)}: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`;
-  return view(`${label}: ${vm.name}`, [
-    ...lead,
-    lost && make("p", {}, sign("critical", lost)),
-    make("p", {}, says),
-    make("ol", {}, ...plan.steps.map(step => make("li", {}, ...sentence(step)))),
-    ...plan.warnings.map(warning => make("p", {}, sign("warning", "Note: "), ...sentence(warning))),
-    ...plan.blockers.map(blocker => refused(blocker)),
-    !isBlocked && field,
-  ], ...choices.filter(other => other !== name).map(other => detour(vm, other, choices)), isBlocked ? again(vm) : go);
+  return view(
+    `${label}: ${vm.name}`,
+    [
+      ...lead,
+      lost && make("p", {}, sign("critical", lost)),
+      make("p", {}, says),
+      make("ol", {}, ...plan.steps.map(step => make("li", {}, ...sentence(step)))),
+      ...plan.warnings.map(warning => make("p", {}, sign("warning", "Note: "), ...sentence(warning))),
+      ...plan.blockers.map(blocker => refused(blocker)),
+      !isBlocked && field,
+    ],
+    ...choices.filter(other => other !== name).map(other => detour(vm, other, choices)),
+    isBlocked ? again(vm) : go,
+  );
 }
 
 /** @param {VmDetail} vm */
 async function protect(vm) {
   /** @type {Peer[]} */
   const peers = vm.fault ? [] : await ask("peers");
-  const enable = (/** @type {Peer} */ peer) => work(vm, "working…", async () => {
-    /** @type {VmDetail} */
-    const { notes } = await ask(`vms/${vm.uuid}/replication`, "PUT", { to: peer.cap, frequency_seconds: 300, recovery_points: 4 });
-    return view(vm.name, ["The first copy has begun.", ...notes].map(note => make("p", {}, ...sentence(note))));
-  });
-  const says = peers.length > 0
-    ? "Its changes are sent every 5 minutes, and 4 older recovery points stay. `landfall vm set` changes that."
-    : "Pair the sites first: `landfall peer invite` there, `landfall peer accept CODE` here.";
-  return view(`Protect: ${vm.name}`, [vm.fault ? refused(vm.fault) : make("p", {}, ...sentence(says))],
-    ...peers.map(peer => choice(`Replicate to ${peer.cluster}`, () => enable(peer))));
+  const enable = (/** @type {Peer} */ peer) =>
+    work(vm, "working…", async () => {
+      /** @type {VmDetail} */
+      const { notes } = await ask(`vms/${vm.uuid}/replication`, "PUT", { to: peer.cap, frequency_seconds: 300, recovery_points: 4 });
+      return view(
+        vm.name,
+        ["The first copy has begun.", ...notes].map(note => make("p", {}, ...sentence(note))),
+      );
+    });
+  const says =
+    peers.length > 0
+      ? "Its changes are sent every 5 minutes, and 4 older recovery points stay. `landfall vm set` changes that."
+      : "Pair the sites first: `landfall peer invite` there, `landfall peer accept CODE` here.";
+  return view(
+    `Protect: ${vm.name}`,
+    [vm.fault ? refused(vm.fault) : make("p", {}, ...sentence(says))],
+    ...peers.map(peer => choice(`Replicate to ${peer.cluster}`, () => enable(peer))),
+  );
 }

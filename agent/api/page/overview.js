@@ -41,21 +41,35 @@ export function drawNow({ doctor, vms, site, peers: paired = [] }) {
   const peers = [...site.peers].sort((a, b) => Number(!a.silent_since) - Number(!b.silent_since));
   // The VMs of a site that is down or in a run have their findings from that.
   const busy = peers.filter(peer => isTold(peer) || peer.failed_over > 0);
-  const covered = [...busy.map(peer => peer.cap), ...vms.filter(vm => busy.some(peer => peer.cap === vm.connection_point)).map(vm => vm.name)];
+  const covered = [
+    ...busy.map(peer => peer.cap),
+    ...vms.filter(vm => busy.some(peer => peer.cap === vm.connection_point)).map(vm => vm.name),
+  ];
   // The last findings may be from before the site counted as silent.
-  covered.push(...paired.filter(peer => peer.silent_since).flatMap(peer => peer.members.map(member => member.fqdn)));
-  const [first, ...more] = doctor?.causes.filter(({ about }) => !about.split(" -> ").some(end => covered.includes(end))) ?? [];
-  const cards = peers.map(peer => card(peer, vms, unprotected));
+  covered.push(...paired.filter(peer => peer.silent_since).flatMap(peer => peer.members.flatMap(member => member.fqdn ?? [])));
+  const [first, ...more] =
+    doctor?.causes.filter(({ about, line }) => !(line ? [line.from, line.to] : [about]).some(end => covered.includes(end))) ?? [];
+  const cards = peers.map(peer => card(peer, vms, unprotected, site.readiness ?? []));
   draw("spoken", cards[0]?.firstChild?.textContent, first && ` ${first.level}: ${first.about}, ${first.code.replaceAll("_", " ")}`);
-  const alone = peers.length === 0 && make("p", { className: "card idle" }, ...sentence("Pair this site with another one: `landfall peer invite --authorize`."));
+  const alone =
+    peers.length === 0 &&
+    make("p", { className: "card idle" }, ...sentence("Pair this site with another one: `landfall peer invite --authorize`."));
   if (!first) return draw("now", alone, ...cards);
   const named = vms.filter(vm => vm.name === first.about);
   const acts = named.length === 1 && named[0].next?.need === "due" && named[0].next.site === "here";
   const others = make("ul", {}, ...more.slice(0, ROWS_MAX).map(one => make("li", {}, ...told(one))));
-  draw("now", alone, ...cards, make("div", { id: "findings", className: `card ${first.level}` },
-    ...told(first),
-    make("p", {}, acts && button(named[0], "now", "main")),
-    more.length > 0 && make("details", {}, make("summary", {}, `${more.length} more`), others)));
+  draw(
+    "now",
+    alone,
+    ...cards,
+    make(
+      "div",
+      { id: "findings", className: `card ${first.level}` },
+      ...told(first),
+      make("p", {}, acts && button(named[0], "now", "main")),
+      more.length > 0 && make("details", {}, make("summary", {}, `${more.length} more`), others),
+    ),
+  );
 }
 
 /** @param {Known} known */
@@ -77,16 +91,20 @@ export function drawSites({ cluster, peers = [], vms = [], doctor }) {
       return make("li", {}, `${node} `, silent ? sign("critical", "silent") : doctor ? sign("good", "answers") : sign("idle", "unknown"));
     });
     const count = (/** @type {string} */ role) => machines(vms.filter(vm => vm.connection_point === peer.cap && vm.role === role).length);
-    return site(peer.cluster, peer.cap, nodes,
+    return site(
+      peer.cluster,
+      peer.cap,
+      nodes,
       make("p", {}, `Sends ${count("replica")} here, receives ${count("primary")}`),
-      make("small", {}, peer.silent_since ? `silent since ${time(peer.silent_since)}` : doctor && `checked ${time(doctor.at)}`));
+      make("small", {}, peer.silent_since ? `silent since ${time(peer.silent_since)}` : doctor && `checked ${time(doctor.at)}`),
+    );
   });
   draw("sites", site(`${cluster.cluster} (this site)`, cluster.cap, own, !cluster.quorate && sign("critical", "no quorum")), ...others);
 }
 
 /** @param {Vm} vm */
 export function loss({ phase, copy, health, recoverable_rpo_seconds: age, loss_if_died: dead, interval_seconds: seconds }) {
-  if (APART[phase]) return [APART[phase]];
+  if (phase && APART[phase]) return [APART[phase]];
   if (copy) {
     const left = copy.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
     return [`Copying: ${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`];
@@ -109,7 +127,15 @@ export function bootField(vm, key, place) {
     });
   };
   const id = `${place}-${key}-${vm.uuid}`;
-  const input = make("input", { id, type: "number", min: "1", max, defaultValue: `${vm[key] ?? ""}`, ariaLabel: `${label} of ${vm.name}`, onchange });
+  const input = make("input", {
+    id,
+    type: "number",
+    min: "1",
+    max,
+    defaultValue: `${vm[key] ?? ""}`,
+    ariaLabel: `${label} of ${vm.name}`,
+    onchange,
+  });
   return make("label", { className: key }, make("small", {}, label), input);
 }
 
@@ -117,18 +143,31 @@ export function bootField(vm, key, place) {
 function row(vm, isQuiet) {
   const tone = TONES[vm.health] ?? "idle";
   const reason = !isQuiet && vm.health_details[0];
-  const here = vm.role === "primary" ? vm.phase !== "left" && (vm.primary_host ?? "no node") : APART[vm.phase] && vm.phase !== "returning" && vm.replica_host;
-  const copies = vm.in_sync.length > 0 && !APART[vm.phase] && `, replica on ${vm.in_sync.join(" and ")}`;
+  const isApart = vm.phase && APART[vm.phase];
+  const here =
+    vm.role === "primary" ? vm.phase !== "left" && (vm.primary_host ?? "no node") : isApart && vm.phase !== "returning" && vm.replica_host;
+  const copies = vm.in_sync.length > 0 && !isApart && `, replica on ${vm.in_sync.join(" and ")}`;
   const proof = vm.order !== null && (vm.proven_at ? `booted in a drill ${clock(vm.proven_at)}` : "not proven to boot");
-  return make("li", { id: `vm-${vm.uuid}`, className: `card ${tone}` },
-    make("div", {},
+  return make(
+    "li",
+    { id: `vm-${vm.uuid}`, className: `card ${tone}` },
+    make(
+      "div",
+      {},
       make("h3", {}, make("a", { id: `open-${vm.uuid}`, href: `#vm=${vm.uuid}` }, vm.name)),
       tone !== "idle" && sign(tone, `${vm.health} `),
-      make("small", {}, here ? `on ${here}` : "at the other site", copies)),
+      make("small", {}, here ? `on ${here}` : "at the other site", copies),
+    ),
     make("div", { className: "lines" }, ...loss(vm), make("small", {}, proof)),
-    make("div", { className: "boot" }, vm.order !== null && bootField(vm, "order", "row"), vm.order !== null && bootField(vm, "port", "row")),
+    make(
+      "div",
+      { className: "boot" },
+      vm.order !== null && bootField(vm, "order", "row"),
+      vm.order !== null && bootField(vm, "port", "row"),
+    ),
     make("div", {}, !isQuiet && button(vm, "row", "")),
-    reason && make("small", { className: "reason" }, ...sentence(reason.message)));
+    reason && make("small", { className: "reason" }, ...sentence(reason.message)),
+  );
 }
 
 /** In boot order, so that rows keep their places whatever happens. @param {Known} known */

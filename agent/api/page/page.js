@@ -28,7 +28,7 @@ function drawAll() {
 
 /** @param {keyof typeof known} name @param {number} seconds */
 async function poll(name, seconds) {
-  for (;; await pause(seconds)) {
+  for (; ; await pause(seconds)) {
     const late = setTimeout(() => {
       failures.set(name, { message: "the agent does not answer" });
       drawAll();
@@ -51,7 +51,9 @@ async function followEvents() {
     await follow(({ at, severity, message }) => {
       if (!at) return;
       if (count++ === 0) list.replaceChildren();
-      list.prepend(make("li", {}, make("small", {}, `${time(at)} `), severity !== "info" && sign(severity, `${severity} `), ...sentence(message)));
+      list.prepend(
+        make("li", {}, make("small", {}, `${time(at)} `), severity !== "info" && sign(severity, `${severity} `), ...sentence(message)),
+      );
       list.children[EVENTS_MAX]?.remove();
     }).catch(() => {});
   }
@@ -69,7 +71,7 @@ function chooseView() {
 }
 
 async function followVm() {
-  for (;; await drawVm(shownVm())) await pause(5);
+  for (; ; await drawVm(shownVm())) await pause(5);
 }
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");

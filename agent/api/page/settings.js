@@ -52,7 +52,13 @@ const GROUPS = {
 function control(id, value, hint) {
   if (Array.isArray(hint)) return make("select", { id }, ...hint.map(one => make("option", { selected: one === `${value}` }, one)));
   if (typeof value === "boolean") return make("input", { id, type: "checkbox", checked: value });
-  return make("input", { id, type: typeof value === "number" ? "number" : "text", min: "0", value: `${value ?? ""}`, placeholder: hint ? `such as ${hint}` : "" });
+  return make("input", {
+    id,
+    type: typeof value === "number" ? "number" : "text",
+    min: "0",
+    value: `${value ?? ""}`,
+    placeholder: hint ? `such as ${hint}` : "",
+  });
 }
 
 /** @param {HTMLInputElement | HTMLSelectElement} input */
@@ -61,35 +67,63 @@ const valueOf = input => (input instanceof HTMLInputElement && input.type === "c
 /** @param {Settings} settings @param {Revision[]} history the newest first */
 function form({ settings, revision }, history) {
   const known = Object.values(GROUPS).flatMap(Object.keys);
-  const newer = Object.keys(settings).filter(key => !known.includes(key)).map(key => [key, [key, ""]]);
+  const newer = Object.keys(settings)
+    .filter(key => !known.includes(key))
+    .map(key => [key, [key, ""]]);
   /** @type {Map<string, HTMLInputElement | HTMLSelectElement>} */
   const inputs = new Map();
   const line = (/** @type {[string, About]} */ [key, [label, help, hint]]) => {
-    const [input, last] = [control(`setting-${key}`, settings[key], hint), history.find(({ changes }) => changes.some(one => one.key === key))];
+    const [input, last] = [
+      control(`setting-${key}`, settings[key], hint),
+      history.find(({ changes }) => changes.some(one => one.key === key)),
+    ];
     inputs.set(key, input);
-    return make("div", { className: "setting" }, make("label", { htmlFor: input.id }, label), input,
-      make("small", {}, `${help} `, make("code", {}, key), last && ` Set by ${last.who}, ${time(last.when)}.`));
+    return make(
+      "div",
+      { className: "setting" },
+      make("label", { htmlFor: input.id }, label),
+      input,
+      make("small", {}, `${help} `, make("code", {}, key), last && ` Set by ${last.who}, ${time(last.when)}.`),
+    );
   };
-  const groups = Object.entries({ ...GROUPS, Other: /** @type {Record<string, About>} */ (Object.fromEntries(newer)) }).map(([name, group]) => {
-    const lines = Object.entries(group).filter(([key]) => key in settings).map(line);
-    return lines.length > 0 && make("fieldset", { className: "card" }, make("legend", {}, name), ...lines);
-  });
+  const groups = Object.entries({ ...GROUPS, Other: /** @type {Record<string, About>} */ (Object.fromEntries(newer)) }).map(
+    ([name, group]) => {
+      const lines = Object.entries(group)
+        .filter(([key]) => key in settings)
+        .map(line);
+      return lines.length > 0 && make("fieldset", { className: "card" }, make("legend", {}, name), ...lines);
+    },
+  );
   const onsubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
-    const changed = [...inputs].filter(([key, input]) => valueOf(input) !== `${settings[key] ?? ""}`).map(([key, input]) => [key, valueOf(input) || null]);
+    const changed = [...inputs]
+      .filter(([key, input]) => valueOf(input) !== `${settings[key] ?? ""}`)
+      .map(([key, input]) => [key, valueOf(input) || null]);
     if (changed.length === 0) return part("saved").replaceChildren("Nothing has changed.");
     const saved = ask("settings", "PATCH", { settings: Object.fromEntries(changed), expect: revision });
     const outcome = await saved.then(drawSettings).then(() => sign("good", "Saved"), refused);
     part("saved").replaceChildren(outcome);
     part("save").focus();
   };
-  return make("form", { onsubmit }, ...groups,
-    make("div", { className: "save" }, make("button", { id: "save", className: "main" }, "Save"), make("div", { id: "saved", role: "status" })));
+  return make(
+    "form",
+    { onsubmit },
+    ...groups,
+    make(
+      "div",
+      { className: "save" },
+      make("button", { id: "save", className: "main" }, "Save"),
+      make("div", { id: "saved", role: "status" }),
+    ),
+  );
 }
 
 export async function drawSettings() {
   try {
-    const [settings, history] = await Promise.all([/** @type {Promise<Settings>} */ (ask("settings")), /** @type {Promise<Revision[]>} */ (ask("settings/history"))]);
+    const [settings, history] = await Promise.all([
+      /** @type {Promise<Settings>} */ (ask("settings")),
+      /** @type {Promise<Revision[]>} */ (ask("settings/history")),
+    ]);
     part("settings-form").replaceChildren(form(settings, history.reverse()));
   } catch (refusal) {
     part("settings-form").replaceChildren(refused(refusal));

@@ -22,7 +22,16 @@ async function say(change) {
 /** @param {VmDetail} vm @param {Point[]} points */
 function drawPoints(vm, points) {
   if (points.length === 0) {
-    return draw("vm-points", make("p", {}, vm.role === "primary" && vm.connection_point ? `They are at ${vm.connection_point}: choose one on the page there.` : "There is none."));
+    return draw(
+      "vm-points",
+      make(
+        "p",
+        {},
+        vm.role === "primary" && vm.connection_point
+          ? `They are at ${vm.connection_point}: choose one on the page there.`
+          : "There is none.",
+      ),
+    );
   }
   const chosen = (points.find(({ point }) => point === shown.point) ?? points[points.length - 1]).point;
   const choose = (/** @type {number} */ point) => {
@@ -30,52 +39,98 @@ function drawPoints(vm, points) {
     drawPoints(vm, points);
   };
   const options = points.map(({ point, taken_at: at, state, kept_at: kept }) =>
-    make("option", { value: `${point}` }, `${time(at)}${kept ? ", kept" : ""}${state === "listed" ? "" : `, ${state}`}`));
-  const select = make("select", { id: "vm-point", onchange: ({ target }) => choose(Number(/** @type {HTMLSelectElement} */ (target).value)) }, ...options);
-  draw("vm-points", timeLine(points, chosen, choose), make("label", {}, make("small", {}, "Point"), select),
-    vm.phase === "receiving" && make("div", { className: "buttons" }, fromPoint(vm, "test", () => chosen), fromPoint(vm, "unplanned", () => chosen)));
+    make("option", { value: `${point}` }, `${time(at)}${kept ? ", kept" : ""}${state === "listed" ? "" : `, ${state}`}`),
+  );
+  const select = make(
+    "select",
+    { id: "vm-point", onchange: ({ target }) => choose(Number(/** @type {HTMLSelectElement} */ (target).value)) },
+    ...options,
+  );
+  draw(
+    "vm-points",
+    timeLine(points, chosen, choose),
+    make("label", {}, make("small", {}, "Point"), select),
+    vm.phase === "receiving" &&
+      make(
+        "div",
+        { className: "buttons" },
+        fromPoint(vm, "test", () => chosen),
+        fromPoint(vm, "unplanned", () => chosen),
+      ),
+  );
   /** @type {HTMLSelectElement} */ (part("vm-point")).value = `${chosen}`;
 }
 
 /** @param {VmDetail} vm */
 function drawOptions(vm) {
   if (!vm.connection_point) return draw("vm-options", make("p", {}, "It is not replicated."));
-  const options = FREQUENCIES.map(seconds => make("option", { value: `${seconds}`, defaultSelected: seconds === vm.interval_seconds }, `every ${span(seconds)}`));
+  const options = FREQUENCIES.map(seconds =>
+    make("option", { value: `${seconds}`, defaultSelected: seconds === vm.interval_seconds }, `every ${span(seconds)}`),
+  );
   const onchange = (/** @type {Event} */ { target }) =>
     say(ask(`vms/${vm.uuid}/replication`, "PATCH", { frequency_seconds: Number(/** @type {HTMLSelectElement} */ (target).value) }));
   const isOwn = vm.role === "primary";
-  draw("vm-options",
-    make("label", {}, make("small", {}, isOwn ? "Frequency" : "Frequency, set at its own site"), make("select", { id: "vm-frequency", disabled: !isOwn, onchange }, ...options)),
-    bootField(vm, "order", "vm"), bootField(vm, "port", "vm"),
-    choice(vm.paused_since ? "Resume" : "Pause", () => say(ask(`vms/${vm.uuid}/${vm.paused_since ? "resume" : "pause"}`, "POST")), { id: "vm-pause" }));
+  draw(
+    "vm-options",
+    make(
+      "label",
+      {},
+      make("small", {}, isOwn ? "Frequency" : "Frequency, set at its own site"),
+      make("select", { id: "vm-frequency", disabled: !isOwn, onchange }, ...options),
+    ),
+    bootField(vm, "order", "vm"),
+    bootField(vm, "port", "vm"),
+    choice(vm.paused_since ? "Resume" : "Pause", () => say(ask(`vms/${vm.uuid}/${vm.paused_since ? "resume" : "pause"}`, "POST")), {
+      id: "vm-pause",
+    }),
+  );
 }
 
 /** @param {string} uuid @param {Network["adapters"][number]} adapter */
 function addresses(uuid, { adapter, mac, set }) {
-  const fields = Object.entries({ addresses: "Addresses", gateways: "Gateways", dns: "Name servers" }).map(([key, label]) =>
-    ({ key, label, input: make("input", { value: set[/** @type {keyof typeof set} */ (key)].join(", "), placeholder: key === "addresses" ? "10.9.0.5/24" : "" }) }));
+  const fields = Object.entries({ addresses: "Addresses", gateways: "Gateways", dns: "Name servers" }).map(([key, label]) => ({
+    key,
+    label,
+    input: make("input", {
+      value: set[/** @type {keyof typeof set} */ (key)]?.join(", ") ?? "",
+      placeholder: key === "addresses" ? "10.9.0.5/24" : "",
+    }),
+  }));
   const onsubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     const given = Object.fromEntries(fields.map(({ key, input }) => [key, input.value.split(/[\s,;]+/).filter(Boolean)]));
     const isEmpty = Object.values(given).every(list => list.length === 0);
     say(isEmpty ? ask(`vms/${uuid}/network/clear`, "POST", { adapter }) : ask(`vms/${uuid}/network`, "PUT", { adapter, ...given }));
   };
-  return make("form", { onsubmit }, make("p", {}, `${adapter} (${mac})`),
-    make("div", { className: "fields" }, ...fields.map(({ label, input }) => make("label", {}, make("small", {}, label), input)),
-      make("button", { ariaLabel: `Save the addresses of ${adapter}` }, "Save")));
+  return make(
+    "form",
+    { onsubmit },
+    make("p", {}, `${adapter} (${mac})`),
+    make(
+      "div",
+      { className: "fields" },
+      ...fields.map(({ label, input }) => make("label", {}, make("small", {}, label), input)),
+      make("button", { ariaLabel: `Save the addresses of ${adapter}` }, "Save"),
+    ),
+  );
 }
 
 /** What is drawn once, so that nobody's typing is lost. @param {string} uuid */
 function open(uuid) {
   shown = { uuid, point: 0 };
   for (const id of ["vm-head", "vm-points", "vm-charts", "vm-screen", "vm-options", "vm-saved", "vm-addresses"]) part(id).replaceChildren();
-  const fill = (/** @type {string} */ id, /** @type {(Node | string)[]} */ ...content) => shown.uuid === uuid && part(id).replaceChildren(...content);
+  const fill = (/** @type {string} */ id, /** @type {(Node | string)[]} */ ...content) =>
+    shown.uuid === uuid && part(id).replaceChildren(...content);
   /** @type {Promise<Network>} */ (ask(`vms/${uuid}/network`)).then(
-    ({ adapters }) => fill("vm-addresses", ...adapters.map(adapter => addresses(uuid, adapter)), adapters.length === 0 ? "It has no adapter." : ""),
-    refusal => fill("vm-addresses", refusal.message));
+    ({ adapters }) =>
+      fill("vm-addresses", ...adapters.map(adapter => addresses(uuid, adapter)), adapters.length === 0 ? "It has no adapter." : ""),
+    refusal => fill("vm-addresses", refusal.message),
+  );
   /** @type {Promise<Screenshot>} */ (ask(`vms/${uuid}/screenshot`)).then(
-    ({ png, started_at: at }) => fill("vm-screen", make("img", { alt: "Its screen", src: `data:image/png;base64,${png}` }), make("small", {}, `Started ${time(at)}`)),
-    () => fill("vm-screen", "There is none at this site. A drill takes one if the VM has a screen."));
+    ({ png, started_at: at }) =>
+      fill("vm-screen", make("img", { alt: "Its screen", src: `data:image/png;base64,${png}` }), make("small", {}, `Started ${time(at)}`)),
+    () => fill("vm-screen", "There is none at this site. A drill takes one if the VM has a screen."),
+  );
 }
 
 /** Draws the view of a VM, or forgets it. @param {string} uuid */
@@ -90,9 +145,18 @@ export async function drawVm(uuid) {
       /** @type {Promise<Sample[]>} */ (ask(`vms/${uuid}/history`)).catch(() => []),
     ]);
     if (uuid !== shown.uuid) return;
-    draw("vm-head", make("h2", {}, vm.name), make("div", { className: "card lines" }, ...loss(vm),
-      make("small", {}, vm.proven_at ? `It booted in a drill ${time(vm.proven_at)}.` : "No drill has proven that it boots."),
-      ...vm.health_details.map(({ message }) => make("p", {}, ...sentence(message))), make("p", {}, button(vm, "vm", ""))));
+    draw(
+      "vm-head",
+      make("h2", {}, vm.name),
+      make(
+        "div",
+        { className: "card lines" },
+        ...loss(vm),
+        make("small", {}, vm.proven_at ? `It booted in a drill ${time(vm.proven_at)}.` : "No drill has proven that it boots."),
+        ...vm.health_details.map(({ message }) => make("p", {}, ...sentence(message))),
+        make("p", {}, button(vm, "vm", "")),
+      ),
+    );
     drawPoints(vm, points);
     draw("vm-charts", chart("Lag", samples, "lag_seconds", span), chart("Sent", samples, "bytes", size));
     drawOptions(vm);

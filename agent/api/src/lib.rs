@@ -5,6 +5,8 @@ pub mod client;
 pub mod duration;
 pub mod events;
 pub mod metrics;
+#[cfg(feature = "schema")]
+pub mod openapi;
 mod refusal_limit;
 pub mod server;
 pub mod shapes;

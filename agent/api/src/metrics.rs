@@ -14,6 +14,7 @@ use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
 use crate::shapes::node::NodeState;
+use crate::shapes::readiness::{Readiness, Verdict};
 use crate::shapes::run::RunState;
 use crate::shapes::site::{SitePeer, SiteStatus};
 use crate::shapes::vm::{Health, VmRole, VmStatus};
@@ -34,8 +35,9 @@ pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Res
     text.one("cluster_quorate", "Whether this node is in a cluster with a majority.", Some(quorate.into()));
     if let Some(cluster) = cluster {
         text.cluster(&cluster, operations.as_ref()).await;
-        if let Ok(site) = async { operations.site()?.site_status().await }.await {
-            text.site(&site);
+        if let Ok(site) = async { operations.site()?.site_overview().await }.await {
+            text.site(&site.status);
+            text.readiness(&site.readiness);
         }
         text.vms(&operations.vm_list().await.unwrap_or_default());
     }
@@ -125,6 +127,18 @@ impl Text {
         self.family("drill_overdue", "Whether a scheduled drill has not run.", overdue);
         let recovery = each(|peer| Some(peer.drill.as_ref()?.recovery_seconds? as f64));
         self.family("drill_recovery_seconds", "How long the last drill took until its VMs were ready.", recovery);
+    }
+
+    fn readiness(&mut self, all: &[Readiness]) {
+        let verdicts = all.iter().map(|one| {
+            let rank = [Verdict::Ready, Verdict::Unproven].iter().position(|verdict| *verdict == one.verdict);
+            (labels([("from", &one.from), ("to", &one.to)]), rank.unwrap_or(2) as f64)
+        });
+        self.family("site_readiness", "Whether a site could take over: 0 ready, 1 unproven, 2 not ready.", verdicts);
+        let reasons = all.iter().flat_map(|one| {
+            one.reasons.iter().map(|why| (labels([("from", &one.from), ("to", &one.to), ("reason", &why.code)]), 1.0))
+        });
+        self.family("site_readiness_reason", "Why a site is not ready.", reasons);
     }
 
     fn vms(&mut self, vms: &[VmStatus]) {

@@ -15,6 +15,8 @@ use crate::image::links;
 
 /// The code of the refusal for a file that somebody uses.
 pub const IN_USE: &str = "image_in_use";
+/// The code of the refusal for a file whose data is nowhere else.
+pub const ONLY_COPY: &str = "only_copy";
 /// The code of the refusal if nobody can tell who uses a file.
 pub const USE_UNKNOWN: &str = "image_use_unknown";
 
@@ -142,7 +144,7 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
 }
 
 fn only_copy(path: &Path, why: &str) -> Refusal {
-    Refusal::new(Class::Refused, "only_copy", format!("the image {} {why}", quoted(&path.to_string_lossy())))
+    Refusal::new(Class::Refused, ONLY_COPY, format!("the image {} {why}", quoted(&path.to_string_lossy())))
 }
 
 #[cfg(test)]

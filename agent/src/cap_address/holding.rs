@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::host::Hosts;
 use super::keeper::{Dropped, Keeper, Orders};
 use super::stands::AddressState;
-use crate::decide::cap_address;
+use crate::decide::cluster::cap_address;
 use crate::gossip::facts::CapAddressFacts;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;

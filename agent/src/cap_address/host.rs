@@ -8,7 +8,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::kernel::{InterfaceAddress, Rtnetlink};
 use super::wire::Wire;
-use crate::decide::cap_address::{HostState, Link};
+use crate::decide::cluster::cap_address::{HostState, Link};
 
 /// The part of a machine that can have the CAP's address.
 pub trait Host: Send {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::host::Host;
 use super::stands::{AddressState, Hold};
-use crate::decide::cap_address::{self, Announcements, Link, PROBE_INTERVAL, Renewal, Rival};
+use crate::decide::cluster::cap_address::{self, Announcements, Link, PROBE_INTERVAL, Renewal, Rival};
 use landfall_api::events::{Events, Happening};
 
 /// How often a holder checks its interface and incoming frames: half the interval between lease renewals.
@@ -367,5 +367,5 @@ fn refused(interface: &InterfaceName, error: &io::Error) -> String {
 }
 
 #[cfg(test)]
-#[path = "keeper_test.rs"]
+#[path = "keeper_tests.rs"]
 mod tests;

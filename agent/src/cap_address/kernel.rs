@@ -22,7 +22,7 @@ use netlink_packet_route::route::{
 use nix::libc;
 use nix::sys::socket::{MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, socket};
 
-use crate::decide::cap_address::{LIFETIME, Link};
+use crate::decide::cluster::cap_address::{LIFETIME, Link};
 
 /// Bytes of one answer that are read: the kernel's own limit for a part of a dump is half of it.
 const ANSWER_MAX: usize = 64 * 1024;

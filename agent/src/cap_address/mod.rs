@@ -1,7 +1,7 @@
 //! The CAP's address on this node: held while this agent acts as the owner, removed by the kernel when the agent is
 //! gone.
 //!
-//! [`crate::decide::cap_address`] decides what may be done when. This module has the thread that does it (`keeper`),
+//! [`crate::decide::cluster::cap_address`] decides what may be done when. This module has the thread that does it (`keeper`),
 //! its interface to the machine ([`host`]: addresses by [`kernel`], announcements by `wire` and `frame`), and the
 //! handle for the rest of the agent.
 //!

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | a VM is locked | the VM's replication |
 //! | an image is half written | the stay of its VM at the other site, which a failback ends |
+//! | another node writes a volume | the committed bar |
+//! | a disk is open for this agent | the run that brings its VM home |
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +14,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::Command;
+use landfall_proto::model::{Command, PromotionId};
 use landfall_proto::refusal::quoted;
 use landfall_replica::evidence::refuse_used;
 use landfall_replica::folder::old_images::OldImages;
@@ -24,6 +26,7 @@ use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
 use super::Failover;
 use super::ending::uses;
+use super::volumes::standing;
 use crate::node::blocking::blocking;
 
 /// How often the VM service is asked for its marks.
@@ -31,12 +34,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// What is added to the name of a half written file that nobody will complete.
 const ABANDONED: &str = ".half-written";
 
-/// Whether a failback can still complete the images of `old`.
-fn is_away(state: &State, vm: VmId, old: &OldImages) -> bool {
+/// Whether a failback can still complete the images that `vm` had when it `left_by` a failover.
+pub(super) fn is_away(state: &State, vm: VmId, left_by: PromotionId) -> bool {
     let vm = state.vm(vm);
     let is_arriving =
         vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
-    vm.replica.is_some() && vm.lineage == Some(old.left_by) && (vm.promotion.is_none() || is_arriving)
+    vm.replica.is_some() && vm.lineage == Some(left_by) && (vm.promotion.is_none() || is_arriving)
 }
 
 fn listed(images: &[Image]) -> String {
@@ -62,9 +65,20 @@ impl Failover {
                     self.work(vm, |this| async move { this.end_lock(vm).await });
                 }
             }
-            for vm in bars.reserved {
+            let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
+            for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, of_other(vm)?))) {
+                let answer = bar.answers.get(&self.node.me);
+                if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
+                    let volumes = bar.volumes.clone();
+                    self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
+                }
+            }
+            for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
+                self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
+            }
+            for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none()) {
                 let Ok(old) = self.old_images(vm).await else { continue };
-                match old.filter(|old| is_away(&state, vm, old)).map(|old| old.unfinished()) {
+                match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                     Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
                     Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(vm, &images)),
                     _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
@@ -94,10 +108,15 @@ impl Failover {
     async fn end_reservation(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         if let Some(old) = self.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
-            if is_away(&self.node.state(), vm, &old) {
+            if is_away(&self.node.state(), vm, old.left_by) {
                 return Ok(());
             }
             self.abandon_images(vm, old).await?;
+        }
+        match standing(&self.node.state(), vm) {
+            Some(bar) if bar.by != self.node.me => return Ok(()),
+            Some(bar) => self.commit_bar(vm, bar.left_by, &[]).await?,
+            None => {}
         }
         let nothing = Reservation { images: Vec::new(), terms: Terms::default() };
         self.node.vms.service()?.reserve_images(vm, &nothing).await

@@ -20,7 +20,7 @@ use crate::node::peers;
 use crate::node::question;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
-use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 
 /// How often the VM service's list and the sender's figures are polled.

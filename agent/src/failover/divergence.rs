@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::Failover;
-use crate::decide::verb::{HISTORY_SINCE, command_of};
+use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;

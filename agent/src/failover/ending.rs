@@ -12,8 +12,7 @@ use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
 use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
 use landfall_replica::folder::closing::{End, Host};
 use landfall_replica::folder::run::has_failovers;
-use landfall_vm::libvirt::replicas::launching::is_libvirt;
-use landfall_vm::libvirt::replicas::{boot_disk, machine_disk};
+use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK, is_libvirt};
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
@@ -47,8 +46,7 @@ pub(super) async fn uses_of_others(node: &Node, vm: VmId) -> Uses {
 
 /// What is known of this host when a run of `replica` ends.
 pub(super) fn host(replica: &Replica, uses: Uses) -> Host {
-    let own_disks: &[&str] =
-        if is_libvirt(&replica.vm.launch.command) { &[machine_disk::TARGET, boot_disk::TARGET] } else { &[] };
+    let own_disks: &[&str] = if is_libvirt(&replica.vm.launch.command) { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
     Host { uses, own_disks }
 }
 

@@ -1,34 +1,38 @@
 //! A VM that comes home with its site runs from its own images again. Its holder writes the differences into them while
 //! the VM still runs at the other site, and the last ones just before the start.
 //!
-//! If that fails for any disk, all of them run from the replica's folder, as after the commands for a single VM.
+//! A disk without a usable image gets a new one. If that fails too, all of them run from the replica's folder, as after the
+//! commands for a single VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::ONLY_COPY;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
-use landfall_vm::libvirt::replicas::launching::is_libvirt;
-use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
+use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
 use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::ending::expiry;
+use super::ending::{expiry, uses};
+use super::new_images::{Objections, Renewal, check_room, said};
 use super::own_disks::{Fit, from_replica, none_here, regained};
 use super::runs::Wanted;
+use super::volumes::{NOT_WRITABLE, on_volumes};
 use super::{Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 
@@ -134,7 +138,7 @@ impl Failover {
         if arriving(&self.node.state(), vm).is_some() {
             let wanted = run.clone();
             match self.write_home(&run.replica, Some(point.sequence), move |state| wanted.stands(state)).await {
-                Ok(disks) => own.disks = disks,
+                Ok(written) => own = written,
                 Err(why) if why.code == ENDED => return Err(why),
                 Err(why) => own.why_not = Some(from_replica(&why)),
             }
@@ -162,35 +166,60 @@ impl Failover {
         folder.record_own_disks(&own).map(|()| Some(own))
     }
 
-    /// Brings the VM's old images up to a point, by default the newest, as long as that `is_wanted`. Returns their disks;
+    /// Brings the VM's images up to a point, by default the newest, as long as that `is_wanted`. Returns their disks;
     /// none if this is not its home.
     async fn write_home(
         &self,
         replica: &Replica,
         point: Option<u64>,
         is_wanted: impl IsWanted,
-    ) -> Result<Vec<DiskTarget>, Refusal> {
-        for _ in 1..TRIES {
-            match self.write_home_once(replica, point, is_wanted.clone()).await {
-                Err(refusal) if refusal.is_retryable() => sleep(RETRY_PAUSE).await,
-                done => return done,
+    ) -> Result<OwnDisks, Refusal> {
+        let (mut objections, mut tries) = (Objections::new(), 1);
+        let failure = loop {
+            let why = match self.write_home_once(replica, point, objections.clone(), is_wanted.clone()).await {
+                Ok(written) => return Ok(written),
+                Err(why) => why,
+            };
+            let is_final = !why.is_retryable() || tries == TRIES;
+            let is_about_disk = why.code == ONLY_COPY || (why.code == NOT_WRITABLE && is_final);
+            let changed = why.field.as_deref().filter(|_| is_about_disk).and_then(|disk| disk.parse().ok());
+            if is_libvirt(&replica.vm.launch.command)
+                && changed.is_some_and(|disk| objections.insert(disk, why.message.clone()).is_none())
+            {
+                continue;
             }
+            if is_final {
+                break why;
+            }
+            tries += 1;
+            sleep(RETRY_PAUSE).await;
+        };
+        if let Some(mut old) = self.old_images(replica.vm.id).await?.filter(|old| !old.new_images().is_empty()) {
+            let uses = uses(&self.node, replica.vm.id).await;
+            blocking(move || old.remove_new(&uses)).await?;
         }
-        self.write_home_once(replica, point, is_wanted).await
+        Err(failure)
     }
 
     async fn write_home_once(
         &self,
         replica: &Replica,
         point: Option<u64>,
+        objections: Objections,
         is_wanted: impl IsWanted,
-    ) -> Result<Vec<DiskTarget>, Refusal> {
+    ) -> Result<OwnDisks, Refusal> {
         let (vm, state) = (replica.vm.id, self.node.state());
-        let Some(left_by) = state.lineage(vm).filter(|_| state.homes.contains(&vm)) else { return Ok(Vec::new()) };
+        if !state.homes.contains(&vm) {
+            return Ok(OwnDisks::default());
+        }
+        // A VM that a failback takes along has never left.
+        let left_by = state.lineage(vm).unwrap_or(PromotionId(0));
+        let may_get_new = is_libvirt(&replica.vm.launch.command);
         let (missing, until) = (none_here(&self.node), expiry(&self.node));
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, old, to, earlier) = blocking(move || {
-            let mut old = store.old_images(left_by).ok_or(missing)?;
+            let none = || may_get_new.then(|| store.no_old_images(left_by));
+            let mut old = store.old_images(left_by).or_else(none).ok_or(missing)?;
             old.leave_out(state.site.excluded(vm));
             store.hold_old_point(&mut old, until)?;
             let earlier: Vec<PinnedPoint> = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
@@ -206,29 +235,71 @@ impl Failover {
             volumes = std::mem::take(&mut home.volumes);
         });
         let disks = to.entry().disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes });
-        let fit = self.fit(&replica.vm, old.images(), disks.collect(), volumes).await?;
-        let disks = fit.images.iter().map(|image| image.target.clone()).collect();
-        self.write_reserved(replica, (old, fit), (to, earlier), is_wanted).await.map(|()| disks)
+        let disks: Vec<DiskSpec> = disks.collect();
+        let (old, volumes) = self.renew(replica, (old, volumes), disks.clone(), objections).await?;
+        let fit = self.fit(&replica.vm, old.images(), disks, volumes).await?;
+        let mut own =
+            OwnDisks { disks: fit.images.iter().map(|image| image.target.clone()).collect(), ..OwnDisks::default() };
+        let new: Vec<_> = old.new_images().into_iter().filter(|(image, _)| own.disks.contains(&image.target)).collect();
+        own.why_not =
+            new.iter().map(|(image, why)| said(&image.target, &image.path, why)).reduce(|all, one| all + "; " + &one);
+        own.new = new.into_iter().map(|(image, _)| (image.target, image.path)).collect();
+        self.write_reserved(replica, (old, fit), (to, earlier, point.is_some()), is_wanted).await.map(|()| own)
+    }
+
+    /// Makes the new images that `disks` need.
+    async fn renew(
+        &self,
+        replica: &Replica,
+        (mut old, volumes): (OldImages, Volumes),
+        mut disks: Vec<DiskSpec>,
+        mut objections: Objections,
+    ) -> Result<(OldImages, Volumes), Refusal> {
+        let regained = self.regained_disks(replica, |_| true).await?;
+        disks.retain(|disk| !regained.contains(&disk.target));
+        objections.retain(|disk, _| old.new_images().iter().all(|(image, _)| image.target != *disk));
+        let (new, volumes) = self.renewals(&replica.vm, (old.images(), volumes), disks, objections).await?;
+        blocking(move || {
+            new.into_iter().try_for_each(|Renewal { disk, path, why }| old.replace(&disk, path, why))?;
+            Ok((old, volumes))
+        })
+        .await
     }
 
     /// No VM starts from the images meanwhile, nor afterwards from one that is half written.
     async fn write_reserved(
         &self,
         replica: &Replica,
-        (mut old, Fit { images, uses, mut volumes }): (OldImages, Fit),
-        (to, earlier): (PinnedPoint, Vec<PinnedPoint>),
+        (mut old, Fit { mut images, uses, volumes }): (OldImages, Fit),
+        (to, earlier, is_last): (PinnedPoint, Vec<PinnedPoint>, bool),
         is_wanted: impl IsWanted,
     ) -> Result<(), Refusal> {
         let (vm, service, terms) = (replica.vm.id, self.node.vms.service()?, self.terms(replica).await?);
-        let reserved = [images, old.unfinished()].concat();
-        service.reserve_images(vm, &Reservation { images: reserved, terms: terms.clone() }).await?;
+        let new = old.new_images();
+        images.retain(|image| new.iter().all(|(new, _)| new.path != image.path));
+        let unfinished: Vec<_> = old.unfinished().into_iter().filter(|half| !images.contains(half)).collect();
+        let reserved = Reservation { images: [images.clone(), unfinished].concat(), terms: terms.clone() };
+        service.reserve_images(vm, &reserved).await?;
+        // The directory service bars only what it writes itself.
+        let is_shared = is_libvirt(&replica.vm.launch.command);
+        let shared = if is_shared { on_volumes(reserved.images).await? } else { Vec::new() };
+        let opened = async {
+            self.bar_everywhere(vm, old.left_by, &shared).await?;
+            self.open_for_writing(vm, &images, &terms, volumes).await
+        };
+        let opened = opened.await;
         let this = self.clone();
         let (old, written) = blocking(move || {
+            let mut volumes = match opened {
+                Ok(volumes) => volumes,
+                Err(why) => return Ok((old, Err(why))),
+            };
             let mut writing = Writing { to: &to, earlier: &earlier, uses: &uses, volumes: &mut volumes };
             let written = old.update(&mut writing, &mut |percent| {
                 if !is_wanted(&this.node.state()) {
                     return Err(Refusal::new(Class::Refused, ENDED, "the run has ended meanwhile"));
                 }
+                new.iter().try_for_each(|(image, _)| check_room(folder_of(&image.path), 0))?;
                 this.change_home(vm, |home| {
                     home.signs.written_percent = home.signs.written_percent.max(Some(percent.min(99) as u8))
                 });
@@ -240,7 +311,20 @@ impl Failover {
             Ok((old, written))
         })
         .await?;
-        let freed = service.reserve_images(vm, &Reservation { images: old.unfinished(), terms }).await;
+        // A volume has no stamp: it is known to be unchanged at the next writing only if it has been barred all the time.
+        if written.is_ok() && !is_last && !shared.is_empty() {
+            return service.reserve_images(vm, &Reservation { images: shared, terms }).await;
+        }
+        let freed = async {
+            if is_last || written.is_err() {
+                service.close_images(vm).await?;
+            }
+            let half: Vec<_> =
+                old.unfinished().into_iter().filter(|half| shared.iter().any(|one| one.path == half.path)).collect();
+            self.commit_bar(vm, old.left_by, &half).await?;
+            service.reserve_images(vm, &Reservation { images: old.unfinished(), terms }).await
+        };
+        let freed = freed.await;
         written.and(freed)
     }
 }

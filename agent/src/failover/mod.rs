@@ -8,10 +8,12 @@
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `homecoming`: the VM's own images instead, if it comes home with its site;
 //! - `own_disks`: which of its disks those are, for the plan and for the run;
+//! - `new_images`: standalone images for its disks that have no usable one there;
+//! - `volumes`: old disks that other nodes can reach, or only the VM service;
 //! - `ending`, `branches`: removing the files of runs and branches, on evidence;
 //! - `bars`: the marks that keep VMs from starting end with their owners;
-//! - `test_network`: what connects the tests of a drill;
-//! - `old_tests`: every node ends what is left of tests that nobody wants any more;
+//! - `drill_network`: what connects the tests of a drill;
+//! - `unwanted`: every node ends what is left of tests that nobody wants any more;
 //! - `network`, `seed_image`: what its adapters have, and how the guest gets it;
 //! - `given_up`: a node that was given up stops what it still runs;
 //! - `departing`: the node that sends a VM stops it, releases it and offers it to the other cluster;
@@ -23,7 +25,8 @@
 //! - `locks`: every node keeps a VM whose right to run is on its way, or disputed, from being started;
 //! - `reversing` and `returning`: the two halves of a reversal, where the VM runs and where its old disks are;
 //! - `rights`: after `cluster recover`, what this cluster does not know of itself;
-//! - `divergence`: each cluster notifies the other of a branch, and carries out what was decided.
+//! - `divergence`: each cluster notifies the other of a branch, and carries out what was decided;
+//! - `old_copies`: a site that the VM no longer replicates with is notified as well.
 //!
 //! The other cluster's requests are answered in `vms::peer`.
 //!
@@ -48,6 +51,7 @@ pub mod branches;
 
 mod departing;
 pub(crate) mod divergence;
+mod drill_network;
 mod ending;
 mod given_up;
 mod homecoming;
@@ -55,8 +59,9 @@ mod images;
 mod kept;
 mod locks;
 mod network;
+mod new_images;
 mod obstacles;
-mod old_tests;
+mod old_copies;
 mod own_disks;
 pub mod rehearsal;
 mod returning;
@@ -66,8 +71,9 @@ mod runs;
 mod seed_image;
 mod taking_back;
 mod terms;
-mod test_network;
 pub mod there;
+mod unwanted;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -112,7 +118,7 @@ pub struct Failover {
     telling: divergence::Telling,
     homecomings: homecoming::Homecomings,
     /// The test networks of drills.
-    pub test_networks: test_network::TestNetworks,
+    pub test_networks: drill_network::TestNetworks,
 }
 
 impl Failover {
@@ -134,6 +140,7 @@ impl Failover {
             () = self.look_for_obstacles() => {}
             () = self.sweep_folders() => {}
             () = self.watch_bars() => {}
+            () = old_copies::notify(&self.node) => {}
             () = self.reconcile() => {}
         }
     }

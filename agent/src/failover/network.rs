@@ -13,9 +13,9 @@ use landfall_store::State;
 use serde::{Deserialize, Serialize};
 
 use super::seed_image;
-use crate::decide::network::AdapterPlan;
-use crate::decide::network::planned;
-use crate::decide::seed::seed;
+use crate::decide::failover::network::AdapterPlan;
+use crate::decide::failover::network::planned;
+use crate::decide::failover::seed::seed;
 use landfall_replica::folder::NetworkPlaces;
 use landfall_replica::image::durable::{self, fault};
 

@@ -11,13 +11,13 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable};
 use landfall_store::State;
-use landfall_vm::libvirt::has_disk;
-use landfall_vm::libvirt::replicas::launching::is_libvirt;
-use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
+use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
+use landfall_vm::retired::has_disk;
 use landfall_vm::service::VmRole;
 
 use super::Failover;
 use super::ending::uses_of_others;
+use super::new_images::{Objections, said};
 use crate::keep::replicas::unsent;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -144,21 +144,37 @@ impl Failover {
             }
         };
         stand_ins.retain(has);
-        let fit = self.fit(spec, old, disks.clone(), Volumes::default()).await;
-        let has_stand_ins = !stand_ins.is_empty() && (fit.is_ok() || is_libvirt(&spec.launch.command));
-        let snapshots = (fit.is_err() && is_libvirt(&spec.launch.command))
-            .then(|| "libvirt's snapshots of it, if it had any here, stay with the old images".to_owned());
-        let images = fit.map_or_else(
-            |why| from_replica(&why),
-            |fit| {
-                let paths: Vec<_> = fit.images.iter().map(|image| image.path.to_string_lossy()).collect();
-                format!("its disks return to {} on {}", paths.join(", "), self.node.name)
-            },
+        let mut wanted = disks.clone();
+        wanted.retain(|disk| !stand_ins.contains(&disk.target));
+        let (is_whole, mut notes) = match self.plan_images(spec, old, (disks, wanted)).await {
+            Ok(planned) => planned,
+            Err(why) if !is_libvirt(&spec.launch.command) => return Ok(vec![from_replica(&why)]),
+            Err(why) => (false, vec![from_replica(&why)]),
+        };
+        notes.extend(
+            (!is_whole).then(|| "libvirt's snapshots of it, if it had any here, stay with the old images".to_owned()),
         );
-        Ok([images]
-            .into_iter()
-            .chain(snapshots)
-            .chain(has_stand_ins.then(|| regained(&stand_ins, "a branch")))
-            .collect())
+        notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
+        Ok(notes)
+    }
+
+    /// Whether `vm` keeps all its `old` images, and where its `disks` go. Only the `wanted` ones can get new images.
+    async fn plan_images(
+        &self,
+        vm: &VmSpec,
+        mut old: Vec<Image>,
+        (disks, wanted): (Vec<DiskSpec>, Vec<DiskSpec>),
+    ) -> Result<(bool, Vec<String>), Refusal> {
+        let count = old.len();
+        let (new, _) = self.renewals(vm, (old.clone(), Volumes::default()), wanted, Objections::new()).await?;
+        old.retain(|image| new.iter().all(|one| one.disk.target != image.target));
+        let (is_whole, mut notes) = (old.len() == count, Vec::new());
+        if !old.is_empty() || new.is_empty() {
+            let fit = self.fit(vm, old, disks, Volumes::default()).await?;
+            let paths: Vec<_> = fit.images.iter().map(|image| image.path.to_string_lossy()).collect();
+            notes.push(format!("its disks return to {} on {}", paths.join(", "), self.node.name));
+        }
+        notes.extend(new.iter().map(|one| said(&one.disk.target, &one.path, &one.why)));
+        Ok((is_whole, notes))
     }
 }

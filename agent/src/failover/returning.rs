@@ -4,13 +4,14 @@
 //! Nothing of an operator's is removed: the folder keeps its images, and its `vm.toml` under another name. The images
 //! that a failover made here are removed if a point has their content and no VM names them; others stay as a branch.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
@@ -27,8 +28,9 @@ use crate::send::record::Record;
 use landfall_api::events::Happening;
 use landfall_replica::folder::local::Local;
 use landfall_replica::folder::{Epochs, ReplicaStore};
+use landfall_replica::image::indirect::{is_indirect, stored_in};
 use landfall_replica::image::{FileStamp, Readable, Source};
-use landfall_vm::libvirt::replicas::machine_disk::is_disk_of_guest;
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
@@ -57,6 +59,10 @@ impl Failover {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 // No error here: a run would see it for as long as the disks are read, and fail.
                 report = self.stopped(vm).await?;
+            }
+            // Without a disk whose size is still being found out, the VM would not come home to it.
+            if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
+                return Err(waiting);
             }
             let images = self.without_excluded(vm, report.images).await?;
             self.commit_room(&replica, images.clone()).await?;
@@ -123,6 +129,10 @@ impl Failover {
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
         let mut own = self.own_images(replica.vm.id, &images);
+        let mut exports = BTreeMap::new();
+        for image in images.iter().filter(|image| is_indirect(&image.path)) {
+            exports.insert(image.target.clone(), self.open_image(replica.vm.id, image, None).await?);
+        }
         blocking(move || {
             // These disks lack all that the VM has written since it left, and the point's time must say so.
             let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
@@ -133,10 +143,11 @@ impl Failover {
             own.retain(is_whole);
             let whole = images.iter().filter(|image| is_whole(image));
             let stamps: Vec<FileStamp> = whole.filter_map(|image| FileStamp::of(&image.path).ok()?).collect();
-            let sources = disks
-                .iter()
-                .map(|disk| Source::open_at_rest(image_of(&images, disk)?))
-                .collect::<Result<Vec<_>, _>>()?;
+            let open = |disk: &DiskSpec| match (image_of(&images, disk)?, exports.get(&disk.target)) {
+                (image, Some(export)) => Source::view(export, image.bytes),
+                (image, None) => Source::open_at_rest(image),
+            };
+            let sources = disks.iter().map(open).collect::<Result<Vec<_>, _>>()?;
             let local: Vec<Local<'_>> =
                 disks.iter().zip(&sources).map(|(disk, source)| (disk.clone(), source as &dyn Readable)).collect();
             // A branch is another content than the point of that number.
@@ -168,6 +179,6 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
 pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
     // Landfall writes the others itself, also while the VM is off.
     let own = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    let nanos = own.filter_map(|image| Some(FileStamp::of(&image.path).ok()??.mtime_nanos)).max()?;
+    let nanos = own.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
     u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
 }

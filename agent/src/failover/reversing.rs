@@ -72,13 +72,13 @@ impl Failover {
     async fn go_the_other_way(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
         self.step(vm, Step::Reversing, Some(vm));
         let state = self.node.state();
-        let blockers = ask_to_keep(&self.node, &state, vm, &promotion, false).await?;
-        if let Some(blocker) = blockers.into_iter().next() {
-            return Err(blocker);
+        // A destination that was named has agreed before that was committed.
+        if state.destination(vm).is_none() {
+            ask_to_keep(&self.node, &state, vm, &promotion, false).await?.into_iter().next().map_or(Ok(()), Err)?;
         }
         self.commit(vm, FailoverStep::Reversed { id: promotion.id }).await?;
-        let to = state.replicas.get(&vm).map(|replica| (replica.vm.name.clone(), replica.primary.clone()));
-        if let Some((name, to)) = to {
+        if let Some(replica) = state.replicas.get(&vm) {
+            let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));
             let message = format!("{name} is now a primary of this cluster and replicates to {to}");
             self.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&self.node.name));
         }

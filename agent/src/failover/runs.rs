@@ -24,8 +24,9 @@ use crate::decide::failover::command;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
-use landfall_vm::libvirt::replicas::launching::is_libvirt;
-use landfall_vm::service::{Registration, Run, RunImage, Terms, VmService, VmState};
+use landfall_replica::folder::run::OwnDisks;
+use landfall_vm::launching::is_libvirt;
+use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
@@ -152,8 +153,8 @@ impl Failover {
             blocking(move || guard.partly_staged_bytes().map_or(Ok(()), |_| guard.drop_staged())).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
-        let own = folder.own_disks()?.unwrap_or_default().disks;
-        let all_raw = own.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
+        let own = folder.own_disks()?.unwrap_or_default();
+        let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
         if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
@@ -196,7 +197,7 @@ impl Failover {
         Ok(())
     }
 
-    async fn start(&self, run: &Wanted, folder: &RunFolder, own: Vec<DiskTarget>) -> Result<(), Refusal> {
+    async fn start(&self, run: &Wanted, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // A disk that was added after the point is not in it.
         let absent: Vec<DiskTarget> =
@@ -206,12 +207,13 @@ impl Failover {
         let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
             .disks
             .iter()
-            .filter(|disk| !own.contains(&disk.target))
+            .filter(|disk| !own.disks.contains(&disk.target))
             .map(|disk| (disk.target.clone(), folder.image(&disk.target, run.is_raw(&disk.target))))
+            .chain(own.new.clone())
             .collect();
         let command = command(launch, &images);
         let startable = !command.is_empty();
-        let images = images.into_iter().map(|(target, path)| RunImage { target, path }).collect();
+        let images = images.into_iter().map(|(target, path)| StartupImage { target, path }).collect();
         let name = match run.test {
             true => test_name(&run.replica.vm.name)?,
             false => run.replica.vm.name.clone(),
@@ -219,9 +221,9 @@ impl Failover {
         let (state, replica, id, at) = (self.node.state(), run.replica.clone(), run.id, folder.places());
         let network = blocking(move || network::decide(&state, &replica, id, &at)).await?;
         let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
-        let run_as = Some(Run { test: run.test, command, images, seed: network.seed });
+        let run_as = Some(Startup { test: run.test, command, images, seed: network.seed });
         let mut terms = self.terms(&run.replica).await?;
-        terms.own_disks = own;
+        terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
         if is_libvirt(&launch.command) {
             terms.cables = self.test_networks.plug(&self.node, vm.id, run.id, &folder.switch_ports()).await?;
         }
@@ -250,7 +252,7 @@ impl Failover {
         &self,
         run: &Wanted,
         vm: VmSpec,
-        run_as: Option<Run>,
+        run_as: Option<Startup>,
         terms: &Terms,
     ) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use fatfs::{Date, DateTime, FileSystem, FormatVolumeOptions, FsOptions, Time, TimeProvider, format_volume};
 use landfall_proto::Refusal;
 
-use crate::decide::seed::{LABEL, Seed};
+use crate::decide::failover::seed::{LABEL, Seed};
 use landfall_replica::image::durable::{self, fault};
 
 /// The image's size: room for the longest configuration of all adapters many times over.

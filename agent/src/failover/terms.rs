@@ -5,7 +5,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
-use landfall_vm::libvirt::replicas::retired_definition;
+use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;
 
 use super::Failover;

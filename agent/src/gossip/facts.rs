@@ -4,10 +4,10 @@ use landfall_proto::id::{MemberId, Position, Revision, StorageName};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::capacity::Offer;
-use crate::decide::flapping::Quarantined;
-use crate::decide::rollback::Loss;
-use crate::decide::twins::Twin;
+use crate::decide::cluster::flapping::Quarantined;
+use crate::decide::cluster::rollback::Loss;
+use crate::decide::cluster::twins::Twin;
+use crate::decide::site::capacity::Offer;
 
 /// The longest text that is read: a node sends a few hundred bytes, and anything longer is ignored.
 pub(super) const FACTS_MAX_BYTES: usize = 16 * 1024;

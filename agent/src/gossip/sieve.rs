@@ -208,5 +208,5 @@ fn own_words(news: News) -> Result<Vec<News>, Unfit> {
 }
 
 #[cfg(test)]
-#[path = "sieve_test.rs"]
+#[path = "sieve_tests.rs"]
 mod tests;

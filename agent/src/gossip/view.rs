@@ -7,7 +7,7 @@ use landfall_proto::seam::Time;
 use landfall_store::State;
 
 use super::facts::Facts;
-use crate::decide::levels::Program;
+use crate::decide::cluster::levels::Program;
 
 /// What one member looks like from here.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -65,5 +65,5 @@ pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
 }
 
 #[cfg(test)]
-#[path = "assignment_test.rs"]
+#[path = "assignment_tests.rs"]
 mod tests;

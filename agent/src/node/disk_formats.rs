@@ -14,7 +14,7 @@ use landfall_vm::attach::status::VmServiceStatus;
 use landfall_vm::service::{KnownImage, VmRole};
 use parking_lot::Mutex;
 
-use crate::decide::disk_format::{committed, is_misread, unrecorded};
+use crate::decide::send::disk_format::{committed, is_misread, unrecorded};
 use crate::node::Node;
 
 /// What the VM service has taken over. Clones share it.

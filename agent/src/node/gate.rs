@@ -4,7 +4,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_store::consensus::Consensus;
 use tokio::sync::watch;
 
-use crate::decide::rollback::Loss;
+use crate::decide::cluster::rollback::Loss;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {

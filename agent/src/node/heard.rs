@@ -11,7 +11,7 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::decide::silence;
+use crate::decide::operations::silence;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::sight;

@@ -6,7 +6,7 @@ use landfall_proto::model::Frequency;
 use landfall_proto::{Class, Refusal};
 
 use super::Node;
-use crate::decide::levels::too_old;
+use crate::decide::cluster::levels::too_old;
 use crate::gossip::programs;
 
 /// Refuses `what` if a member of an older version does not know it.

@@ -50,9 +50,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::cap_address::holding::CapAddressKeeper;
-use crate::decide::node_loss::DownSince;
-use crate::decide::proposing;
-use crate::decide::twins::Twin;
+use crate::decide::cluster::node_loss::DownSince;
+use crate::decide::cluster::proposing;
+use crate::decide::cluster::twins::Twin;
 use crate::gossip::view::View;
 use crate::node::exclusion::Exclusion;
 use crate::node::gate::Gate;

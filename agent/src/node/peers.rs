@@ -16,7 +16,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 use tokio::time::{Instant, timeout};
 
-use crate::decide::peer_list;
+use crate::decide::cluster::peer_list;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::assignment;

@@ -19,8 +19,8 @@ use landfall_store::consensus::{Consensus, ProposeError};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::decide::levels;
-use crate::decide::node_loss::DownSince;
+use crate::decide::cluster::levels;
+use crate::decide::cluster::node_loss::DownSince;
 use crate::gossip::view::{View, programs};
 use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landfall_proto::id::MemberId;
 use tokio::sync::watch;
 
-use crate::decide::flapping::Quarantined;
+use crate::decide::cluster::flapping::Quarantined;
 
 /// The members that are quarantined, in this agent's sight. Clones share it.
 #[derive(Clone, Debug, Default)]

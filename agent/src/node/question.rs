@@ -16,7 +16,7 @@ use landfall_proto::message::control::{
 };
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::message::reading::Note;
-use landfall_proto::message::site::{JobAnswer, JobRequest, SiteAnswer, SiteRequest};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use landfall_proto::{Class, Refusal};
 
@@ -38,7 +38,10 @@ pub struct Question<A> {
 impl<A> Question<A> {
     /// Asks the agent at `to`. An answer of another kind is a breach of the protocol.
     pub async fn ask(&self, calls: &Calls, to: &Target, deadline: Duration) -> Result<Reply<A>, CallError> {
-        self.reply(calls.call(to, Alpn::Control, &self.request, deadline).await?)
+        self.reply(match self.request {
+            ControlRequest::Site(..) => calls.call_for_run(to, &self.request, deadline).await?,
+            _ => calls.call(to, Alpn::Control, &self.request, deadline).await?,
+        })
     }
 
     /// Asks a member of this cluster. If it does not answer, the refusal has the code `unreachable`.
@@ -110,8 +113,8 @@ questions! {
     vms() -> Vec<LocalVm>: Q::Vms, A::Vms(vms) => vms;
     vms_after(after: Option<VmId>) -> (Vec<LocalVm>, bool):
         Q::VmsAfter(Form, after), A::VmsAfter(_, part, more) => (part, more);
-    job(asked: JobRequest) -> JobAnswer: Q::Job(Form, Box::new(asked)), A::Job(_, answer) => *answer;
-    job_done(asked: JobRequest) -> (): Q::Job(Form, Box::new(asked)), A::Done => ();
+    member(asked: MemberRequest) -> MemberAnswer: Q::Job(Form, Box::new(asked)), A::Job(_, answer) => *answer;
+    member_done(asked: MemberRequest) -> (): Q::Job(Form, Box::new(asked)), A::Done => ();
     stored(after: Option<VmId>) -> (Vec<StoredFiles>, bool):
         Q::Stored(Form, after), A::Stored(_, part, more) => (part, more);
 }

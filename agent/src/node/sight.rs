@@ -6,9 +6,9 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::seam::Time;
 use landfall_store::State;
 
-use crate::decide::capacity::Offers;
-use crate::decide::flapping::Quarantined;
-use crate::decide::placement::{Candidate, NodeState, Room, promised_bytes};
+use crate::decide::cluster::flapping::Quarantined;
+use crate::decide::keep::placement::{Candidate, NodeState, Room, promised_bytes};
+use crate::decide::site::capacity::Offers;
 use crate::gossip::view::Seen;
 use crate::node::Node;
 

@@ -15,8 +15,8 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
-use crate::decide::capacity::Offer;
-use crate::decide::sender::Here;
+use crate::decide::send::sender::Here;
+use crate::decide::site::capacity::Offer;
 use crate::node::disk_formats::Retained;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};

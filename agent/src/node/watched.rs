@@ -8,7 +8,7 @@ use landfall_proto::message::site::{GuestSigns, Sample};
 use landfall_proto::model::PromotionId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::decide::notice::Watcher;
+use crate::decide::operations::notice::Watcher;
 
 /// Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -1,19 +1,21 @@
 //! `authorization`: which primaries may replicate here, into which storage location.
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{PrimaryPattern, StorageName};
+use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
 use landfall_store::State;
 
-use crate::decide::share::size;
-use crate::decide::storage_name::{self, Host, Named};
+use crate::decide::keep::share::size;
+use crate::decide::operations::storage_name::{self, Host, Named};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
 use landfall_api::events::Happening;
+use landfall_api::shapes::Caller;
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
+use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
 
 /// The authorization table, by primary.
@@ -33,6 +35,19 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
     record(node, &entry.clone().into(), &outcome);
     Ok(entry)
+}
+
+/// Enables replication, and gives `cap` an entry unless one covers it. Each step can be repeated, as can a pairing.
+pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), Refusal> {
+    let state = node.state();
+    if !state.peers.contains(cap) {
+        return Err(Refusal::not_found("peer", cap.as_str()).remedy("`landfall peer list` shows the paired sites"));
+    }
+    if let Some(entry) = state.missing_entry(cap)? {
+        add(node, entry.into()).await?;
+    }
+    let settings = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
+    super::policy::settings_set(node, SettingsSet { settings, ..SettingsSet::default() }, caller).await.map(drop)
 }
 
 /// Changes the trust or the limits of a primary, and adds its entry if there is none.

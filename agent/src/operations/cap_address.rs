@@ -8,7 +8,7 @@ use landfall_proto::model::CapAddress;
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
-use crate::decide::cap_address_findings::CapAddressFact;
+use crate::decide::operations::cap_address_findings::CapAddressFact;
 use crate::gossip::CapAddressFacts;
 use crate::node::Node;
 use crate::node::reach::{self, Way};

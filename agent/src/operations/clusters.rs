@@ -11,7 +11,7 @@ use landfall_store::state::State;
 use super::{cap_address, rotating};
 use crate::cluster::membership::{join, readdressing, rollback};
 use crate::cluster::owner::flapping;
-use crate::decide::rollback as decided;
+use crate::decide::cluster::rollback as decided;
 use crate::gossip::{Facts, programs};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
@@ -284,10 +284,10 @@ pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal
 }
 
 /// Makes a join token.
-pub async fn token_create(control: &Parts, request: TokenCreate) -> Result<TokenCreated, Refusal> {
+pub async fn token_create(parts: &Parts, request: TokenCreate) -> Result<TokenCreated, Refusal> {
     let life = Duration::from_secs(ttl(request.ttl_seconds)?);
     let kind = TicketKind::Join { witness: request.witness, replaces: request.replaces };
-    let (invitation, ticket) = join::invite(&control.node, kind, life).await?;
+    let (invitation, ticket) = join::invite(&parts.node, kind, life).await?;
     Ok(TokenCreated {
         token: invitation::to_text(Purpose::Join, &invitation)?,
         expires_at: ticket.expires_at.into(),

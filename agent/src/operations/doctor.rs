@@ -1,4 +1,4 @@
-//! `doctor`: gathers what `decide::doctor` judges, from this node and within a bounded time.
+//! `doctor`: gathers what `decide::operations::doctor` judges, from this node and within a bounded time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use super::lines::try_all;
 use super::{authorizing, cap_address, clusters, storing};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
-use crate::decide::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
-use crate::decide::network::planned;
-use crate::decide::placement::Candidate;
-use crate::decide::rotation_findings::RotationFact;
-use crate::decide::{silence, site};
+use crate::decide::failover::network::planned;
+use crate::decide::keep::placement::Candidate;
+use crate::decide::operations::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
+use crate::decide::operations::rotation_findings::RotationFact;
+use crate::decide::operations::silence;
+use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
-use crate::jobs::{overview, room};
 use crate::node::Node;
 use crate::node::sight;
+use crate::site::{overview, room};
 use crate::vms::parts::Parts;
 use crate::vms::status;
 use crate::vms::status::notes;
@@ -36,22 +37,22 @@ use landfall_vm::config::VmServiceKind;
 pub const DEFAULT_SECONDS: u64 = 10;
 
 /// Checks everything, for at most `wait`.
-pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
+pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let end = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_SECONDS), WaitSeconds::duration);
-    let node = &control.node;
+    let node = &parts.node;
     let state = node.state();
     let mut facts = committed(node, &state)?;
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
-    let watched = super::watching::findings(control);
+    let watched = super::watching::findings(parts);
     let dialled = cap_address::dial(node, &state, end);
     let (short, site, noted, others, listed, dialled, left) = tokio::join!(
-        timeout_at(end, Box::pin(room::findings(control))),
-        timeout_at(end, overview::status(control)),
+        timeout_at(end, Box::pin(room::findings(parts))),
+        timeout_at(end, overview::status(parts)),
         timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
-        timeout_at(end, status::list(control)),
+        timeout_at(end, status::list(parts)),
         dialled,
-        timeout_at(end, storing::ended(control))
+        timeout_at(end, storing::ended(parts))
     );
     facts.noted = [noted.unwrap_or_default(), watched, short.unwrap_or_default()].concat();
     let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
@@ -66,7 +67,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
     for (label, cap, tried) in others {
         match tried {
             Some(mut tried) => {
-                let one_way = one_way(control, &state, &cap, &mut tried.lines);
+                let one_way = one_way(parts, &state, &cap, &mut tried.lines);
                 facts.noted.extend(one_way.filter(|finding| !facts.noted.contains(finding)));
                 facts.lines.extend(tried.lines);
                 routes.extend(tried.routes);
@@ -94,7 +95,7 @@ pub async fn examine(control: &Parts, wait: Option<WaitSeconds>) -> Result<Docto
         at: facts.now.into(),
         level: found.first().map_or(Level::Ok, |worst| worst.level),
         checks: facts.checks(),
-        causes: crate::decide::causes::causes(&state, &found),
+        causes: crate::decide::operations::causes::causes(&state, &found),
         findings: found,
         routes,
         advice,
@@ -134,12 +135,12 @@ fn ways_home(state: &State) -> Vec<Finding> {
 
 /// Replaces the lines to a site behind NAT with one finding, if no replication needs that direction. `lines` are those
 /// between this node and one of `peer`.
-fn one_way(control: &Parts, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
-    let (own, me) = (state.cap()?, control.node.name.as_str());
+fn one_way(parts: &Parts, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
+    let (own, me) = (state.cap()?, parts.node.name.as_str());
     let sends = state.primaries.values().any(|primary| primary.to == *peer);
     let keeps = state.replicas.values().any(|replica| replica.primary == *peer);
     let is_not_called_back = lines.iter().any(|line| line.to == me && line.port == "control" && line.outcome.is_err());
-    if keeps && !sends && control.watch.lock().one_way.contains(peer) {
+    if keeps && !sends && parts.watch.lock().one_way.contains(peer) {
         lines.retain(|line| line.from != me || line.outcome.is_ok());
         Some(silence::one_way(peer, own))
     } else if sends && !keeps && is_not_called_back {
@@ -239,7 +240,7 @@ fn node_fact(
             .values()
             .filter(|replica| replica.storage == room.name)
             .filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member))
-            .map(crate::decide::placement::held_bytes)
+            .map(crate::decide::keep::placement::held_bytes)
             .fold(0, u64::saturating_add),
         name: room.name,
         free: room.free_bytes,

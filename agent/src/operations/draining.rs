@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::clusters::{find, standing};
 use crate::cluster::owner::draining;
-use crate::decide::drain::{self, Tie};
+use crate::decide::cluster::drain::{self, Tie};
 use crate::node::Node;
 use crate::node::sight;
 use crate::vms::status::census;

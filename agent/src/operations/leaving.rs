@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{clusters, draining, steering};
 use crate::Agent;
-use crate::decide::drain::Tie;
+use crate::decide::cluster::drain::Tie;
 use crate::node::Node;
 use crate::node::question;
 use landfall_api::events::Happening;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use landfall_api::shapes::doctor::RouteInUse;
+use landfall_api::shapes::doctor::{self, RouteInUse};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
 use landfall_proto::endpoint::{Link, Target};
@@ -14,7 +14,7 @@ use landfall_proto::routes::Route;
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
-use crate::decide::doctor::LineFact;
+use crate::decide::operations::doctor::LineFact;
 use crate::node::reach::{self, Line, Way};
 use crate::node::{Node, question};
 
@@ -77,7 +77,7 @@ async fn try_one(node: &Node, list: &MemberList, member: &Member, label: &str) -
         let until = link.certificate().and_then(|leaf| node.trust.view().expires_at(&leaf));
         tried.certificate = until.map(|until| (label.to_owned(), until));
         tried.clock = Some((label.to_owned(), *ahead));
-        tried.round_trip = Some((format!("{me} -> {label}"), link.connection().rtt()));
+        tried.round_trip = Some((doctor::Line::about(me, label), link.connection().rtt()));
     }
     let [control, data] = addresses(member, is_peer);
     tried.line([me, label], "control", control, talked.map(|(_, line, _)| line));

@@ -79,7 +79,7 @@ const SETTLE: std::time::Duration = std::time::Duration::from_secs(15);
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 impl Agent {
-    fn control(&self) -> Result<Parts, Refusal> {
+    fn parts(&self) -> Result<Parts, Refusal> {
         Ok(self.member()?.control.clone())
     }
 
@@ -142,11 +142,11 @@ impl Operations for Agent {
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus, Refusal> {
-        clusters::status(&self.control()?.node)
+        clusters::status(&self.parts()?.node)
     }
 
     async fn cluster_rotate_ca(&self, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
-        rotating::rotate(&self.control()?, request).await
+        rotating::rotate(&self.parts()?, request).await
     }
 
     async fn cluster_recover(&self, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
@@ -158,67 +158,67 @@ impl Operations for Agent {
     }
 
     async fn token_create(&self, request: TokenCreate) -> Result<TokenCreated, Refusal> {
-        clusters::token_create(&self.control()?, request).await
+        clusters::token_create(&self.parts()?, request).await
     }
 
     async fn token_list(&self) -> Result<Vec<TokenStatus>, Refusal> {
-        Ok(clusters::token_list(&self.control()?.node))
+        Ok(clusters::token_list(&self.parts()?.node))
     }
 
     async fn token_revoke(&self, id: TokenId) -> Result<TokenRevoked, Refusal> {
-        clusters::token_revoke(&self.control()?.node, id).await
+        clusters::token_revoke(&self.parts()?.node, id).await
     }
 
     async fn node_list(&self) -> Result<Vec<NodeStatus>, Refusal> {
-        Ok(clusters::list(&self.control()?.node))
+        Ok(clusters::list(&self.parts()?.node))
     }
 
     async fn node_show(&self, node: NodeName) -> Result<NodeDetail, Refusal> {
-        clusters::show(&self.control()?.node, &node)
+        clusters::show(&self.parts()?.node, &node)
     }
 
     async fn node_remove(&self, node: NodeName, _wait: Option<WaitSeconds>) -> Result<NodeRemoved, Refusal> {
-        clusters::remove(&self.control()?.node, &node).await
+        clusters::remove(&self.parts()?.node, &node).await
     }
 
     async fn node_drain(&self, node: NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
-        draining::drain(&self.control()?.node, &node, wait).await
+        draining::drain(&self.parts()?.node, &node, wait).await
     }
 
     async fn node_restore(&self, node: NodeName) -> Result<NodeDrained, Refusal> {
-        draining::restore(&self.control()?.node, &node).await
+        draining::restore(&self.parts()?.node, &node).await
     }
 
     async fn broker_status(&self) -> Result<BrokerStatus, Refusal> {
-        clusters::broker(&self.control()?.node)
+        clusters::broker(&self.parts()?.node)
     }
 
     async fn broker_move(&self, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
-        steering::broker_move(&self.control()?.node, request).await
+        steering::broker_move(&self.parts()?.node, request).await
     }
 
     async fn settings_show(&self) -> Result<Settings, Refusal> {
-        Ok(policy::settings_show(&self.control()?.node))
+        Ok(policy::settings_show(&self.parts()?.node))
     }
 
     async fn settings_set(&self, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
-        policy::settings_set(&self.control()?.node, request, caller).await
+        policy::settings_set(&self.parts()?.node, request, caller).await
     }
 
     async fn settings_history(&self) -> Result<Vec<SettingsRevision>, Refusal> {
-        Ok(policy::settings_history(&self.control()?.node))
+        Ok(policy::settings_history(&self.parts()?.node))
     }
 
     async fn settings_watch(&self, from: Option<Revision>) -> Result<Stream<SettingsEvent>, Refusal> {
-        Ok(policy::settings_watch(&self.control()?.node, from))
+        Ok(policy::settings_watch(&self.parts()?.node, from))
     }
 
     async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
-        Ok(authorizing::list(&self.control()?.node).into_iter().map(|status| status.entry).collect())
+        Ok(authorizing::list(&self.parts()?.node).into_iter().map(|status| status.entry).collect())
     }
 
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
-        Ok(authorizing::list(&self.control()?.node))
+        Ok(authorizing::list(&self.parts()?.node))
     }
 
     async fn authorization_change(
@@ -226,86 +226,90 @@ impl Operations for Agent {
         of: PrimaryPattern,
         to: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        authorizing::change(&self.control()?.node, of, to).await
+        authorizing::change(&self.parts()?.node, of, to).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
-        authorizing::add(&self.control()?.node, entry).await
+        authorizing::add(&self.parts()?.node, entry).await
     }
 
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::preview(&self.control()?.node, primary)
+        authorizing::preview(&self.parts()?.node, primary)
     }
 
     async fn authorization_remove(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::remove(&self.control()?.node, primary).await
+        authorizing::remove(&self.parts()?.node, primary).await
     }
 
     async fn peer_invite(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-        pairing::peer_invite(&self.control()?.node, request).await
+        pairing::peer_invite(&self.parts()?.node, request).await
     }
 
     async fn peer_invite_authorized(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-        pairing::peer_invite_authorized(&self.control()?.node, request).await
+        pairing::peer_invite_authorized(&self.parts()?.node, request).await
     }
 
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
-        let node = self.control()?.node;
+        let node = self.parts()?.node;
         let endpoint = node.calls.endpoint(Alpn::Join).clone();
         pairing::peer_accept(&node, &endpoint, request).await
     }
 
+    async fn peer_authorize(&self, cap: Fqdn, caller: Caller) -> Result<(), Refusal> {
+        authorizing::allow_peer(&self.parts()?.node, &cap, caller).await
+    }
+
     async fn peer_list(&self) -> Result<Vec<PeerStatus>, Refusal> {
-        Ok(policy::peer_list(&self.control()?))
+        Ok(policy::peer_list(&self.parts()?))
     }
 
     async fn peer_remove(&self, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
-        policy::peer_remove(&self.control()?.node, cap).await
+        policy::peer_remove(&self.parts()?.node, cap).await
     }
 
     async fn vm_list(&self) -> Result<Vec<VmStatus>, Refusal> {
-        Ok(status::list(&self.control()?).await)
+        Ok(status::list(&self.parts()?).await)
     }
 
     async fn vm_show(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        status::show(&self.control()?, &vm).await
+        status::show(&self.parts()?, &vm).await
     }
 
     async fn vm_locate(&self, vm: VmSelector) -> Result<VmLocation, Refusal> {
-        relationships::locate(&self.control()?, &vm).await
+        relationships::locate(&self.parts()?, &vm).await
     }
 
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
-        let control = self.control()?;
-        reaching::check_data_ports(&control, &vm, &request.to).await?;
-        match relationships::enable(&control, &vm, request).await {
-            Err(refusal) => Err(reaching::with_remedy(&control, &vm, refusal).await),
+        let parts = self.parts()?;
+        reaching::check_data_ports(&parts, &vm, &request.to).await?;
+        match relationships::enable(&parts, &vm, request).await {
+            Err(refusal) => Err(reaching::with_remedy(&parts, &vm, refusal).await),
             enabled => enabled,
         }
     }
 
     async fn vm_disable(&self, vm: VmSelector, _wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal> {
-        relationships::disable(&self.control()?, &vm).await
+        relationships::disable(&self.parts()?, &vm).await
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-        relationships::transfer(&self.control()?, &vm, request).await
+        relationships::transfer(&self.parts()?, &vm, request).await
     }
 
     async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.control()?, &vm, true).await
+        power::set(&self.parts()?, &vm, true).await
     }
 
     async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.control()?, &vm, false).await
+        power::set(&self.parts()?, &vm, false).await
     }
 
     async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
-        power::stop_all(&self.control()?.node).await
+        power::stop_all(&self.parts()?.node).await
     }
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
-        watching::poll(&self.control()?, request).await
+        watching::poll(&self.parts()?, request).await
     }
 
     fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
@@ -313,91 +317,91 @@ impl Operations for Agent {
     }
 
     fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {
-        doctor::certificate_expiry(&self.control().ok()?.node).map(Into::into)
+        doctor::certificate_expiry(&self.parts().ok()?.node).map(Into::into)
     }
 
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::pause(&self.control()?, &vm).await
+        pausing::pause(&self.parts()?, &vm).await
     }
 
     async fn vm_resume(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resume(&self.control()?, &vm).await
+        pausing::resume(&self.parts()?, &vm).await
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        adjusting::set(&self.control()?, &vm, request).await
+        adjusting::set(&self.parts()?, &vm, request).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resync(&self.control()?, &vm).await
+        pausing::resync(&self.parts()?, &vm).await
     }
 
     async fn vm_reset_statistics(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::reset_statistics(&self.control()?, &vm).await
+        pausing::reset_statistics(&self.parts()?, &vm).await
     }
 
     async fn vm_seed(&self, vm: VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
-        seeds::seed(&self.control()?, &vm, request).await
+        seeds::seed(&self.parts()?, &vm, request).await
     }
 
     async fn point_list(&self, vm: VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-        points::list(&self.control()?, &vm).await
+        points::list(&self.parts()?, &vm).await
     }
 
     async fn point_export(&self, vm: VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
-        points::export(&self.control()?, &vm, request).await
+        points::export(&self.parts()?, &vm, request).await
     }
 
     async fn point_diff(&self, vm: VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
-        points::diff(&self.control()?, &vm, request).await
+        points::diff(&self.parts()?, &vm, request).await
     }
 
     async fn point_verify(&self, vm: VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
-        proofs::verify(&self.control()?, &vm, request).await
+        proofs::verify(&self.parts()?, &vm, request).await
     }
 
     async fn failover(&self, vm: VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-        failover::verb(&self.control()?, &vm, request).await
+        failover::verb(&self.parts()?, &vm, request).await
     }
 
     async fn failover_status(&self, vm: VmSelector) -> Result<FailoverStatus, Refusal> {
-        failover_status::status(&self.control()?, &vm).await
+        failover_status::status(&self.parts()?, &vm).await
     }
 
     async fn storage_list(&self) -> Result<StorageList, Refusal> {
-        storing::list(&self.control()?).await
+        storing::list(&self.parts()?).await
     }
 
     async fn storage_remove(&self, vm: VmSelector) -> Result<StorageRemoved, Refusal> {
-        storing::remove(&self.control()?, &vm).await
+        storing::remove(&self.parts()?, &vm).await
     }
 
     async fn network_show(&self, vm: VmSelector) -> Result<NetworkStatus, Refusal> {
-        network::show(&self.control()?.node, &vm).await
+        network::show(&self.parts()?.node, &vm).await
     }
 
     async fn network_set(&self, vm: VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
-        network::set(&self.control()?.node, &vm, request).await
+        network::set(&self.parts()?.node, &vm, request).await
     }
 
     async fn network_clear(&self, vm: VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
-        network::clear(&self.control()?.node, &vm, request).await
+        network::clear(&self.parts()?.node, &vm, request).await
     }
 
     async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal> {
-        Ok(network::map_list(&self.control()?.node))
+        Ok(network::map_list(&self.parts()?.node))
     }
 
     async fn network_map_add(&self, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
-        network::map_add(&self.control()?.node, request).await
+        network::map_add(&self.parts()?.node, request).await
     }
 
     async fn network_map_remove(&self, request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal> {
-        network::map_remove(&self.control()?.node, request).await
+        network::map_remove(&self.parts()?.node, request).await
     }
 
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-        doctor::examine(&self.control()?, wait).await
+        doctor::examine(&self.parts()?, wait).await
     }
 
     async fn event_tail(&self, query: EventQuery) -> Result<Stream<Event>, Refusal> {

@@ -1,7 +1,9 @@
 //! `peer invite`, `peer accept` and `peer connect`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use landfall_api::events::Happening;
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerStatus};
 use landfall_api::shapes::token::ttl;
@@ -9,7 +11,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::message::join::{Ask, BY_KEY, Invitation, JoinAnswer};
 use landfall_proto::model::{Command, External, HostPort, MemberList, TicketKind};
 use landfall_proto::{Class, Refusal};
@@ -26,6 +28,9 @@ use crate::node::{Node, peers};
 
 /// How long a new cluster may take to raise its level, and a node to follow a commit.
 const MOMENT: Duration = Duration::from_secs(5);
+
+/// The port of `tcp_listen` that firewalls let pass.
+const USUAL_TCP_PORT: u16 = 443;
 
 /// Makes a pairing code.
 pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
@@ -67,7 +72,7 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
     }
     until_announced(node).await?;
     let own = Box::new(join::own_record(node)?);
-    let (JoinAnswer::Paired(mut peer), key) = join::ask_which(endpoint, &invitation, &Ask::Pair { peer: own }).await?
+    let (JoinAnswer::Paired(mut peer), key) = ask_any_way(endpoint, &invitation, &Ask::Pair { peer: own }).await?
     else {
         return Err(mismatched("the peer"));
     };
@@ -84,6 +89,25 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
     }
     let state = node.state();
     Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum)?))
+}
+
+/// Asks the agents of `invitation`. A peer that has begun to listen on TCP since it was last heard could not say so.
+async fn ask_any_way(
+    endpoint: &Endpoint,
+    invitation: &Invitation,
+    ask: &Ask,
+) -> Result<(JoinAnswer, Fingerprint), Refusal> {
+    let (silent, given) = match (join::ask_which(endpoint, invitation, ask).await, given_address(invitation)) {
+        (Err(silent), Some(given)) if silent.class == Class::Unreachable => (silent, given),
+        (answer, _) => return answer,
+    };
+    let over_tcp = |port| {
+        let outside = External { tcp_port: Some(port), ..invitation.outside.0.first().cloned().unwrap_or_default() };
+        let invitation = Invitation { outside: Since(vec![outside]), ..invitation.clone() };
+        Box::pin(async move { join::ask_which(endpoint, &invitation, ask).await })
+    };
+    let tries = BTreeSet::from([given.port(), USUAL_TCP_PORT]).into_iter().map(over_tcp);
+    select_ok(tries).await.map(|(answer, _)| answer).map_err(|_| silent)
 }
 
 /// The address that an operator gave to `peer connect`.

@@ -16,8 +16,8 @@ use landfall_store::state::SettingsChange;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::decide::peer_list;
-use crate::decide::typed_settings;
+use crate::decide::cluster::peer_list;
+use crate::decide::operations::typed_settings;
 use crate::gossip::Seen;
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -234,7 +234,7 @@ pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
             status
                 .health_reasons
-                .push(crate::decide::causes::silent_peer(&node.state(), &peer.list.cap, since).message);
+                .push(crate::decide::operations::causes::silent_peer(&node.state(), &peer.list.cap, since).message);
         }
         status
     };

@@ -11,7 +11,7 @@ use landfall_store::state::Survivor;
 
 use super::clusters;
 use crate::Agent;
-use crate::decide::recovery::{self, RecoveryConditions};
+use crate::decide::cluster::recovery::{self, RecoveryConditions};
 use crate::node::blocking::blocking;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -26,18 +26,18 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// Begins the cluster's next incarnation with this node alone, or reports what that would give up.
 pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
     let membership = agent.member()?;
-    let control = &membership.control;
-    let node = &control.node;
+    let parts = &membership.control;
+    let node = &parts.node;
     let state = membership.foresee().await?;
     let conditions = RecoveryConditions {
         node: node.name.to_string(),
         witness: node.config.witness,
         quorate: clusters::quorate(node),
-        answering: answering(control, &state).await,
+        answering: answering(parts, &state).await,
         others: state.members.keys().filter(|member| **member != node.me).count(),
     };
     let blockers = recovery::blockers(&conditions);
-    let survivor = Survivor { member: node.me, points: points(control, &state).await, at: node.outside.clock.wall() };
+    let survivor = Survivor { member: node.me, points: points(parts, &state).await, at: node.outside.clock.wall() };
     let given_up = state.given_up(&survivor);
     let mut answer = ClusterRecovered {
         node: node.name.clone(),
@@ -80,8 +80,8 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
 }
 
 /// The other members that answer, whatever they think of this one's state.
-async fn answering(control: &Parts, state: &State) -> Vec<NodeName> {
-    let node = &control.node;
+async fn answering(parts: &Parts, state: &State) -> Vec<NodeName> {
+    let node = &parts.node;
     let live: BTreeSet<MemberId> =
         node.view.borrow().iter().filter(|(_, seen)| seen.live).map(|(member, _)| *member).collect();
     let asked = state.members.values().filter(|member| member.id != node.me).map(|member| async {
@@ -95,11 +95,11 @@ async fn answering(control: &Parts, state: &State) -> Vec<NodeName> {
 }
 
 /// The replicas of which this node has a complete point on its disks.
-async fn points(control: &Parts, state: &State) -> BTreeSet<VmId> {
+async fn points(parts: &Parts, state: &State) -> BTreeSet<VmId> {
     let mut points = BTreeSet::new();
     for replica in state.replicas.values() {
         let vm = replica.vm.id;
-        let Ok(folder) = control.replicas.folder(&replica.storage, vm) else { continue };
+        let Ok(folder) = parts.replicas.folder(&replica.storage, vm) else { continue };
         let found = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
         if found.ok().flatten().is_some_and(|manifest| !manifest.points.is_empty()) {
             points.insert(vm);

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::point::{PointRemove, PointsRemoved};
+use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
@@ -14,19 +16,19 @@ use landfall_api::shapes::site::{
 };
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::{Caller, WaitSeconds};
-use landfall_proto::message::site::{FilesRequest, GuestSigns, JobAnswer, JobRequest};
+use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
-use landfall_vm::libvirt::replicas::launching::is_libvirt;
+use landfall_vm::launching::is_libvirt;
 
 use super::doctor;
 use crate::Agent;
-use crate::decide::report::Report;
-use crate::decide::run_view::{self, state_of};
-use crate::decide::verb::no_failover;
+use crate::decide::site::report::Report;
+use crate::decide::site::run_view::{self, state_of};
+use crate::decide::vms::verb::no_failover;
 use crate::failover::test_vm;
-use crate::jobs::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::node::answers::mismatched;
+use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, resolve};
@@ -48,7 +50,7 @@ fn has_result(run: &SiteRun) -> bool {
 pub async fn record_findings(agent: Agent) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(parts) = agent.control().ok().filter(|parts| parts.node.owner.acting().is_some()) else { continue };
+        let Some(parts) = agent.parts().ok().filter(|parts| parts.node.owner.acting().is_some()) else { continue };
         let state = parts.node.state();
         if let Ok((number, _)) =
             commands::find(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
@@ -64,22 +66,30 @@ async fn find_after(parts: &Parts, run: u64) -> Result<Vec<(String, String)>, Re
     let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
     let found: Vec<_> = found.map(|one| (short(format!("{} ({})", one.about, one.code)), short(one.message))).collect();
     // Without a quorum the report is still written.
-    drop(jobs::commit(&parts.node, SiteChange::Findings(run, found.clone())).await);
+    drop(site::commit(&parts.node, SiteChange::Findings(run, found.clone())).await);
     Ok(found)
 }
 
 #[async_trait]
 impl SiteOperations for Agent {
     async fn site_status(&self) -> Result<SiteStatus, Refusal> {
-        Ok(overview::status(&self.control()?).await)
+        Ok(overview::status(&self.parts()?).await)
+    }
+
+    async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
+        Ok(overview::with_verdicts(&self.parts()?).await)
+    }
+
+    async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
+        site::adopting::adopt(&self.parts()?, request).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        protecting::protect(&self.control()?, request).await
+        protecting::protect(&self.parts()?, request).await
     }
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
-        jobs::commit(&self.control()?.node, SiteChange::Protect(None)).await?;
+        site::commit(&self.parts()?.node, SiteChange::Protect(None)).await?;
         self.site_status().await
     }
 
@@ -88,20 +98,20 @@ impl SiteOperations for Agent {
     }
 
     async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
-        let parts = self.control()?;
+        let parts = self.parts()?;
         commands::begin(&parts, start, format!("{caller} at {}", parts.node.name)).await
     }
 
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
-        commands::status(&self.control()?, run)
+        commands::status(&self.parts()?, run)
     }
 
     async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
-        commands::cancel(&self.control()?, run, request).await
+        commands::cancel(&self.parts()?, run, request).await
     }
 
     async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
-        let parts = &self.control()?;
+        let parts = &self.parts()?;
         let state = parts.node.state();
         let (id, run) = commands::find(&state, run, has_result)?;
         if !has_result(run) {
@@ -130,15 +140,16 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
-        plans::set_boot(&self.control()?, &vm, request).await
+        plans::set_boot(&self.parts()?, &vm, request).await
     }
 
     async fn vm_guest(&self, vm: VmSelector) -> Result<GuestStatus, Refusal> {
-        let parts = self.control()?;
+        let parts = self.parts()?;
         let state = parts.node.state();
         let vm = state.vm(resolve(&parts.node, &vm).await?);
         let test = vm.test.ok_or_else(|| no_failover(vm.id))?;
-        let JobAnswer::Guest(signs) = ask_node(&parts, test.node, JobRequest::Guest(vm.id), DEADLINE).await? else {
+        let MemberAnswer::Guest(signs) = ask_node(&parts, test.node, MemberRequest::Guest(vm.id), DEADLINE).await?
+        else {
             return Err(mismatched("its node"));
         };
         let (node, running) = (name(&state, test.node), test_vm(test.id));
@@ -151,7 +162,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
-        let parts = self.control()?;
+        let parts = self.parts()?;
         let (state, id) = (parts.node.state(), resolve(&parts.node, &vm).await?);
         let started = state.site.runs.iter().filter(|(_, run)| run.arrives);
         let started =
@@ -166,13 +177,14 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_history(&self, vm: VmSelector) -> Result<Vec<HistorySample>, Refusal> {
-        let parts = self.control()?;
+        let parts = self.parts()?;
         let state = parts.node.state();
         let vm = state.vm(resolve(&parts.node, &vm).await?);
         let Some(member) = vm.replica.map(|replica| replica.holder).or_else(|| vm.primary?.sender) else {
             return Ok(Vec::new());
         };
-        let JobAnswer::History(samples) = ask_node(&parts, member, JobRequest::History(vm.id), DEADLINE).await? else {
+        let MemberAnswer::History(samples) = ask_node(&parts, member, MemberRequest::History(vm.id), DEADLINE).await?
+        else {
             return Err(mismatched("its node"));
         };
         Ok(samples
@@ -182,28 +194,28 @@ impl SiteOperations for Agent {
     }
 
     async fn branch_export(&self, vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
-        crate::vms::actions::branches::export(&self.control()?, &vm, request).await
+        crate::vms::actions::branches::export(&self.parts()?, &vm, request).await
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {
-        jobs::removing::remove(&self.control()?, &vm, request).await
+        site::removing::remove(&self.parts()?, &vm, request).await
     }
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
-        let parts = self.control()?;
+        let parts = self.parts()?;
         Ok(history::branches(&parts, resolve(&parts.node, &vm).await?).await)
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
-        let (parts, PointFiles { point, path, file_system, dir, .. }) = (&self.control()?, request);
+        let (parts, PointFiles { point, path, file_system, dir, .. }) = (&self.parts()?, request);
         let folder = dir.map(|dir| dir.to_string_lossy().into_owned());
         let (point, member, found) = with_point(parts, &vm, point, |vm, member, point| {
             let (point, path, file_system, folder) =
                 (point.sequence, path.clone(), file_system.clone(), folder.clone());
-            let asked = JobRequest::Files(FilesRequest { vm, point, path, file_system, folder });
+            let asked = MemberRequest::Files(FilesRequest { vm, point, path, file_system, folder });
             async move {
                 match ask_node(parts, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
-                    JobAnswer::Files(found) => Ok((point, member, found)),
+                    MemberAnswer::Files(found) => Ok((point, member, found)),
                     _ => Err(mismatched("its holder")),
                 }
             }

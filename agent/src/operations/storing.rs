@@ -10,7 +10,7 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::leftover::{FileStatus, Left};
+use crate::decide::keep::leftover::{FileStatus, Left};
 use crate::keep::replicas::stored::Stored;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
@@ -28,21 +28,21 @@ use landfall_replica::folder::leftover::remove as remove_folder;
 const STORED_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Which replicas have files on the nodes of the cluster, the largest first.
-pub(super) async fn list(control: &Parts) -> Result<StorageList, Refusal> {
-    let state = control.node.state();
+pub(super) async fn list(parts: &Parts) -> Result<StorageList, Refusal> {
+    let state = parts.node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), stored_at(control, member).await) });
+    let asked = hosts.map(|member| async { (member.node.clone(), stored_at(parts, member).await) });
     Ok(listed(&state, join_all(asked).await))
 }
 
 /// What `member` has stored, or why that is not known.
-async fn stored_at(control: &Parts, member: &Member) -> Result<Vec<StoredFiles>, String> {
+async fn stored_at(parts: &Parts, member: &Member) -> Result<Vec<StoredFiles>, String> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
-        let (part, more) = if member.id == control.node.me {
-            control.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
+        let (part, more) = if member.id == parts.node.me {
+            parts.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
         } else {
-            ask(&control.node, member, &question::stored(after), STORED_DEADLINE).await?
+            ask(&parts.node, member, &question::stored(after), STORED_DEADLINE).await?
         };
         let last = part.last().map(|files| files.vm);
         all.extend(part);
@@ -88,13 +88,13 @@ fn row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
 }
 
 /// Removes the files of one replica from this node. What the cluster needs, or anybody may need, is refused.
-pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
-    let node = &control.node;
+pub(super) async fn remove(parts: &Parts, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
+    let node = &parts.node;
     // A replica may have come back by a commit that this node has not applied yet.
     if !confirm::is_current(node).await {
         return Err(no_quorum());
     }
-    let stored = control.replicas.stored().await?;
+    let stored = parts.replicas.stored().await?;
     let id = named(vm, &stored)?;
     let (mut paths, mut freed_bytes) = (Vec::new(), 0);
     for (stored, standing) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
@@ -104,13 +104,10 @@ pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRe
             Refusal::new(Class::Refused, "in_use", message).field("vm")
         };
         if let FileStatus::Used(why) = standing {
-            return Err(in_use(why).remedy(match node.state().replicas.contains(&id) {
-                true => "end its replication first: `landfall vm disable`",
-                false => "once no VM uses its disks, and nobody needs its points, remove the folder by hand",
-            }));
+            return Err(in_use(why).remedy(what_frees(&node.state(), id)));
         }
         let Some(manifest) = stored.manifest else { continue };
-        let aside = control.replicas.set_aside(id, folder.clone(), manifest).await?;
+        let aside = parts.replicas.set_aside(id, folder.clone(), manifest).await?;
         let aside = aside.ok_or_else(|| in_use("somebody has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&aside)).await?;
         let message =
@@ -120,6 +117,22 @@ pub(super) async fn remove(control: &Parts, vm: &VmSelector) -> Result<StorageRe
         paths.push(folder);
     }
     Ok(StorageRemoved { node: node.name.clone(), uuid: id, paths, freed_bytes })
+}
+
+fn what_frees(state: &State, vm: VmId) -> String {
+    let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
+        return "once no VM uses its disks, and nobody needs its points, remove the folder by hand".to_owned();
+    };
+    let disable = format!("`landfall vm disable {vm}`");
+    match (state.site.ended.contains(&vm), state.site.kept_of(vm).next()) {
+        (true, _) => {
+            format!("its kept points outlast its replication; to give them up, run {disable} at this site ({here})")
+        }
+        (false, Some(_)) => {
+            format!("run {disable} at {}, then for its kept points at this site ({here}) as well", replica.primary)
+        }
+        (false, None) => format!("end its replication first: {disable} at {}", replica.primary),
+    }
 }
 
 /// The VM that is meant, out of those with files here.
@@ -138,12 +151,11 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
 }
 
 /// What is left here of replicas that have ended, by storage location.
-pub(super) async fn ended(control: &Parts) -> Result<Vec<Left>, Refusal> {
+pub(super) async fn ended(parts: &Parts) -> Result<Vec<Left>, Refusal> {
     let mut left: BTreeMap<String, (usize, u64)> = BTreeMap::new();
-    for (stored, _) in
-        control.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
+    for (stored, _) in parts.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
     {
-        let at = left.entry(format!("{}:{}", control.node.name, stored.storage)).or_default();
+        let at = left.entry(format!("{}:{}", parts.node.name, stored.storage)).or_default();
         *at = (at.0 + 1, at.1.saturating_add(stored.bytes));
     }
     Ok(left.into_iter().map(|(at, (replicas, bytes))| Left { at, replicas, bytes }).collect())

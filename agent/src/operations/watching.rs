@@ -1,4 +1,7 @@
 //! Watches the other sites, and answers `landfall notify`. Nothing here moves a VM: it only alerts people.
+//!
+//! A peer is silent if it neither answers nor is heard by any member. `landfall notify`, a process outside the agent's sandbox,
+//! polls for a notice. What was delivered is committed afterwards, so a crash repeats a notice and never loses one.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +17,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
 use crate::agent::Agent;
-use crate::decide::silence::{self, ASK_EVERY, Unanswered};
-use crate::decide::{causes, notice_text};
+use crate::decide::operations::silence::{self, ASK_EVERY, Unanswered};
+use crate::decide::operations::{causes, notice_text};
 use crate::node::heard;
 use crate::node::peers::first_answer;
 use crate::node::question;
@@ -29,7 +32,7 @@ pub async fn watch_peers(agent: Agent) {
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        let Ok(Parts { node, watch, .. }) = &agent.control() else { continue };
+        let Ok(Parts { node, watch, .. }) = &agent.parts() else { continue };
         let (state, asked_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
             state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
@@ -64,12 +67,12 @@ pub async fn watch_peers(agent: Agent) {
 }
 
 /// What `doctor` says of silent peers and of this node's installation.
-pub(super) fn findings(control: &Parts) -> Vec<Finding> {
-    let state = control.node.state();
+pub(super) fn findings(parts: &Parts) -> Vec<Finding> {
+    let state = parts.node.state();
     let mut found: Vec<Finding> =
-        control.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
+        parts.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
-        let about = control.node.name.to_string();
+        let about = parts.node.name.to_string();
         found.push(Finding {
             level: Level::Warning,
             code: code.into(),
@@ -78,7 +81,7 @@ pub(super) fn findings(control: &Parts) -> Vec<Finding> {
             remedy: remedy.into(),
         });
     };
-    if control.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
+    if parts.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
         warn("no_sendmail", "notify_mail is set, but this node cannot send mail", INSTALL_SENDMAIL);
     }
     if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
@@ -89,8 +92,8 @@ pub(super) fn findings(control: &Parts) -> Vec<Finding> {
 }
 
 /// The notice that this node is to deliver now, if any.
-pub(super) async fn poll(control: &Parts, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
-    let Parts { node, watch, .. } = control;
+pub(super) async fn poll(parts: &Parts, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
+    let Parts { node, watch, .. } = parts;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
     let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
@@ -119,7 +122,7 @@ pub(super) async fn poll(control: &Parts, asked: NoticePoll) -> Result<NoticeDue
     if !speaks || (due.mail.is_none() && !asked.hook) {
         return Ok(due);
     }
-    let report = doctor::examine(control, None).await?;
+    let report = doctor::examine(parts, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
     let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), "no_quorum" | "no_owner");
     let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);

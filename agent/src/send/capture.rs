@@ -12,7 +12,7 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::decide::disk_size;
+use crate::decide::send::disk_size;
 use crate::node::blocking::blocking;
 pub use crate::send::folder::SenderFolder;
 use crate::send::record::Record;

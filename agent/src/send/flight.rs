@@ -10,7 +10,7 @@ use super::progress::Progress;
 use super::record::PointContent;
 use super::session::{Session, Trouble};
 use super::{EXTENTS_AHEAD, Sender, SenderState};
-use crate::decide::flight::{Back, Fate, back, fate};
+use crate::decide::send::flight::{Back, Fate, back, fate};
 use crate::node::blocking::blocking;
 use crate::send::transfers::Turn;
 use landfall_replica::image::ChangeSetReader;

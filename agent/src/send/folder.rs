@@ -20,7 +20,8 @@ pub struct SenderFolder {
     /// Whether it has the room that they need.
     pub room: Room,
     turn: Arc<Mutex<()>>,
-    untracked: Arc<parking_lot::Mutex<BTreeSet<DiskTarget>>>,
+    /// A run of the VM, and the disks that cannot be tracked in it.
+    untracked: Arc<parking_lot::Mutex<(u64, BTreeSet<DiskTarget>)>>,
     /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
 }
@@ -54,9 +55,10 @@ impl SenderFolder {
     }
 
     /// Whether the VM service could not report the writes to `disk` since a mark that it had just set. Then it never
-    /// can, and the disk is read whole each time.
-    pub(super) fn is_untracked(&self, disk: &DiskTarget) -> bool {
-        self.untracked.lock().contains(disk)
+    /// can in that `run` of the VM, and the disk is read whole each time.
+    pub(super) fn is_untracked(&self, disk: &DiskTarget, run: u64) -> bool {
+        let (of_run, disks) = &*self.untracked.lock();
+        *of_run == run && disks.contains(disk)
     }
 
     /// Records that the point `sequence` was taken while the VM was off in the run `off`, or while it ran.
@@ -71,11 +73,11 @@ impl SenderFolder {
     }
 
     /// Records the disks whose changes are `unknown`, and whether the mark was just set.
-    pub(super) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, just_set: bool) {
+    pub(super) fn note_unknown(&self, unknown: BTreeSet<DiskTarget>, run: u64, just_set: bool) {
         let mut untracked = self.untracked.lock();
         match just_set {
-            true => *untracked = unknown,
-            false => untracked.retain(|disk| unknown.contains(disk)),
+            true => *untracked = (run, unknown),
+            false => untracked.1.retain(|disk| unknown.contains(disk)),
         }
     }
 }

@@ -11,9 +11,9 @@ use tokio::time::sleep;
 
 use super::busy::BusyWait;
 use super::{Sender, SenderState};
-use crate::decide::cycle::Cycle;
-use crate::decide::resync::{self, Indexes};
-use crate::decide::window::Ended;
+use crate::decide::send::cycle::Cycle;
+use crate::decide::send::resync::{self, Indexes};
+use crate::decide::send::window::Ended;
 use crate::node::blocking::blocking;
 use crate::send::session::{Session, Trouble};
 use landfall_api::events::Happening;

@@ -14,7 +14,7 @@ use landfall_store::State;
 use landfall_store::settings::Zone;
 use parking_lot::Mutex;
 
-use crate::decide::pacing::{self, Bucket};
+use crate::decide::send::pacing::{self, Bucket};
 
 /// A limit and its usage.
 #[derive(Debug, Default)]

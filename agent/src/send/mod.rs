@@ -2,6 +2,11 @@
 //!
 //! A failed cycle leaves its change set in the spool, and the next try resumes it at the holder's position. The sender
 //! reads its disks again only if the holder's newest content belongs to another history.
+//!
+//! The sender keeps a hash of every 4 KiB block that the holder has, and spools the blocks that differ. If the VM service says
+//! what was written, only that is read, and the index is updated in place. Whole disks of such a VM are read in slices, so that
+//! a migration never waits for a copy (`slices`). The index follows a VM that migrates (`borrow`). Once a week the cycles also
+//! read the disks, a slice each, to check the tracking (`check`).
 
 pub mod limits;
 pub mod reshape;
@@ -51,7 +56,7 @@ use landfall_proto::seam::Time;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use crate::decide::cycle::{self, Cycle, Failure};
+use crate::decide::send::cycle::{self, Cycle, Failure};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::send::capture::{SenderFolder, discard};
@@ -120,7 +125,8 @@ struct SenderState {
     unadmitted: bool,
     /// The content of the last instant, if the VM service knew what was written before it.
     tracked: Option<Root>,
-    application: crate::decide::application::History,
+    application: crate::decide::send::application::History,
+    patience: crate::decide::send::patience::Patience,
 }
 
 /// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
@@ -156,6 +162,7 @@ impl Sender {
         });
         self.tally.load(&self.sender_folder.folder).await;
         let mut line = SenderState {
+            patience: Default::default(),
             at: None,
             heard: None,
             record,

@@ -29,12 +29,16 @@ use super::session::{Session, Trouble};
 use super::slices::{Origin, Reading};
 use super::written::{Written, set_mark};
 use super::{EXTENTS_AHEAD, Sender};
-use crate::decide::resync::Indexes;
+use crate::decide::send::resync::Indexes;
 use crate::node::blocking::blocking;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
 use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges, zeroes};
-use landfall_vm::service::{VmState, fault_beside_untracked};
+use landfall_vm::faults::fault_of_sent;
+use landfall_vm::service::VmState;
+
+/// The most questions of a comparison that the holder answers before this side has read its disk.
+const QUESTIONS_AHEAD: usize = 64;
 
 /// What the next capture compares with, and what is known of the changes since.
 pub(super) async fn base(
@@ -63,7 +67,7 @@ pub(super) async fn base(
         .vms
         .vm(sender.primary.vm.id)
         .ok_or_else(|| Refusal::new(Class::Failed, "vm_gone", "the VM service does not list the VM now"))?;
-    if let Some(fault) = fault_beside_untracked(report.fault.clone(), &sender.primary.excluded) {
+    if let Some(fault) = fault_of_sent(report.fault.clone(), &sender.primary.excluded, &sender.primary.vm) {
         return Err(Trouble::Here(fault));
     }
     // First copies queue, so that they take no bandwidth from those that are nearer to their first point.
@@ -165,9 +169,24 @@ async fn compare(sender: &Sender, session: &mut Session, subject: &Subject<'_>) 
     let (sender_folder, clock, disk) = (sender.sender_folder.clone(), sender.node.outside.clock.clone(), subject.disk);
     let (spec, origin, (run, stopped)) = (disk.clone(), subject.origin.clone(), (subject.run, subject.stopped));
     let hashed = blocking(move || hash_disk(&sender_folder, clock.as_ref(), &spec, &origin, (run, stopped)));
-    let (mut index, scan) = hashed.await?;
     let mut comparison = Comparison::new(disk.bytes);
     let mut theirs_end = u64::MAX;
+    // The holder stores no hashes of holes, and has to compute those of small ones: it does so while this side reads.
+    let asking = async {
+        let mut answers = Vec::new();
+        while let Some(question) = (answers.len() < QUESTIONS_AHEAD).then(|| comparison.next_question()).flatten() {
+            answers.push((question, hashes_there(session, disk, question, &mut theirs_end).await?));
+        }
+        Ok::<_, Trouble>(answers)
+    };
+    let (hashed, answers) = tokio::join!(hashed, asking);
+    let ((mut index, scan), answers) = (hashed?, answers?);
+    for (Question { node_bytes, first, count }, theirs) in answers {
+        let own;
+        (index, own) =
+            blocking(move || index.node_hashes(node_bytes.into(), first, count).map(|own| (index, own))).await?;
+        comparison.answer(&own, &theirs)?;
+    }
     while let Some(question) = comparison.next_question() {
         let Question { node_bytes, first, count } = question;
         let reading = blocking(move || index.node_hashes(node_bytes.into(), first, count).map(|own| (index, own)));

@@ -9,7 +9,8 @@ use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_vm::service::{VmReport, fault_beside_untracked};
+use landfall_vm::faults::fault_of_sent;
+use landfall_vm::service::VmReport;
 
 use crate::send::senders::Senders;
 use landfall_api::events::Happening;
@@ -65,7 +66,7 @@ impl Senders {
 }
 
 fn fault(primary: &Primary, report: &VmReport) -> Option<Refusal> {
-    fault_beside_untracked(report.fault.clone(), &primary.excluded)
+    fault_of_sent(report.fault.clone(), &primary.excluded, &primary.vm)
 }
 
 fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

@@ -35,6 +35,7 @@ use landfall_api::shapes::hex::RootHex;
 use landfall_replica::folder::local::Local;
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::{Baseline, HashIndex, IndexFolder, Readable, Source, scan, scan_ranges};
+use landfall_vm::faults::fault_beside_encrypted;
 use landfall_vm::instant::{Asked, Instant, View};
 use landfall_vm::service::{Image, ImageFormat, VmRole, fault_beside_untracked};
 use landfall_vm::standstill::Standstill;
@@ -143,8 +144,10 @@ async fn write(node: &Node, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> 
             .field("vm")
             .remedy("run the command in the primary's cluster, while the VM service runs there")
     })?;
-    let excluded = node.state().primaries.get(&vm).map(|primary| primary.excluded.clone()).unwrap_or_default();
-    if let Some(fault) = fault_beside_untracked(report.fault.clone(), &excluded) {
+    let sent = node.state().primaries.share(&vm);
+    let excluded = sent.as_ref().map_or(&[][..], |sent| &sent.excluded);
+    let fault = fault_beside_encrypted(report.fault.clone(), excluded, sent.as_ref().map(|sent| &sent.vm));
+    if let Some(fault) = fault_beside_untracked(fault, excluded) {
         return Err(fault);
     }
     let (disks, clock) = (report.vm.disks.clone(), Arc::clone(&node.outside.clock));

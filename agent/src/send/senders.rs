@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
-use crate::decide::sender::{self, Step};
+use crate::decide::send::sender::{self, Step};
 use crate::node::Node;
 use crate::node::changes::Changes;
 use crate::node::question;
@@ -411,7 +411,7 @@ impl Senders {
         takes_over: bool,
     ) -> Result<Location, Refusal> {
         let broker = self.broker(&self.node.state(), to)?;
-        let lineage = self.node.state().lineage(vm.id);
+        let lineage = self.node.state().lineage_for(vm.id, to);
         let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
         let (at, passed_over) = match takes_over {
             true => broker.take_over(wish, BROKER_DEADLINE).await?,

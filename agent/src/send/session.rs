@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::parcel::Parcel;
-use crate::decide::cycle::Failure;
+use crate::decide::send::cycle::Failure;
 use crate::send::limits::Pace;
 use crate::send::places::Place;
 use crate::send::tally::Tally;

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use crate::node::Node;
 use crate::send::busy::BusyWait;
 use crate::send::capture::image_of;
-use landfall_replica::image::{Export, FileStamp, Image, Readable, Run, Source};
+use landfall_replica::image::{Export, FileStamp, Image, Readable, Source, Stretch};
 use landfall_vm::instant::View;
 use landfall_vm::service::{VmReport, VmService};
 use landfall_vm::standstill::Standstill;
@@ -138,7 +138,7 @@ impl Readable for Reading {
         }
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self {
             Self::Image(source) => source.run_at(offset, max),
             Self::Slices(slices) => slices.read(&mut |source| source.run_at(offset, max)),

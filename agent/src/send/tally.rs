@@ -15,7 +15,7 @@ use landfall_store::State;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::window::{self, Ended, Window};
+use crate::decide::send::window::{self, Ended, Window};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;

@@ -28,6 +28,10 @@ pub(super) async fn run(node: Node) {
             if !state.members.contains(&node.me) || state.primaries.contains(&vm) {
                 continue;
             }
+            // Its old images are being made a replica, and must not change meanwhile.
+            if state.replicas.contains(&vm) {
+                continue;
+            }
             if before.contains(&(vm, report.run)) || service.forget_marks(vm).await.is_ok() {
                 done.insert((vm, report.run));
             }

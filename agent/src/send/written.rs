@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::message::control::Compared;
@@ -24,7 +25,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::words::Activity;
 use landfall_replica::image::{Baseline, ExtentSink, Ranges, scan};
 use landfall_vm::instant::{Asked, Instant, Mark};
-use landfall_vm::service::{FreezeMethod, ImageFormat};
+use landfall_vm::service::{FreezeMethod, Image, ImageFormat};
 use landfall_vm::standstill::Standstill;
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
@@ -121,12 +122,13 @@ impl Sender {
             (asked.application, asked.skips_unchanged) = (application, written.skips_unchanged);
             asked
         };
-        let mut begun = self.begin(asked(&written), written.since.is_some()).await?;
+        let hold = line.patience.hold(disks);
+        let mut begun = self.begin(asked(&written), hold, written.since.is_some()).await?;
         self.record_lost_tracking(&begun.1, written.since.is_some());
         if let Base::Point(newest, roots) = &base {
             if disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)) {
                 written = self.search(begun, *newest, roots).await?;
-                begun = self.begin(asked(&written), written.since.is_some()).await?;
+                begun = self.begin(asked(&written), hold, written.since.is_some()).await?;
             } else if !written.skips_unchanged {
                 written.check = self.slice_to_check(&begun.1).await?;
             }
@@ -136,10 +138,12 @@ impl Sender {
             self.record_application(line, &begun.1);
         }
         let unknown = begun.1.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
-        self.sender_folder.note_unknown(unknown.collect(), written.since.is_some());
+        self.sender_folder.note_unknown(unknown.collect(), begun.1.frozen.run, written.since.is_some());
         let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
         let subject = Subject { disks, base, sequence, record: &line.record, written };
-        let captured = capture(&self.node.outside.clock, &self.sender_folder, subject, begun).await?;
+        let (clock, began) = (&self.node.outside.clock, self.node.outside.clock.now());
+        let captured = capture(clock, &self.sender_folder, subject, begun).await;
+        let captured = captured.map_err(|why| line.patience.explain(why, hold, clock.now().since(began)))?;
         if let Some(cursor) = checked {
             let folder = self.sender_folder.folder.clone();
             blocking(move || cursor.save(&folder)).await?;
@@ -188,7 +192,8 @@ impl Sender {
             let figures = self.figures.borrow();
             let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
             let image = instant.frozen.images.iter().find(|image| image.target == *target);
-            before.map_or(image.is_some_and(|image| image.format == ImageFormat::Qcow2), |disk| disk.tracked)
+            let is_usual = |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_BYTES;
+            before.map_or(image.is_some_and(is_usual), |disk| disk.tracked)
         };
         let unknown =
             instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
@@ -196,7 +201,10 @@ impl Sender {
             unknown.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
         if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
-            let why = format!("there was no record of the writes to {disks}, as after a crash of QEMU or of its host");
+            let why = format!(
+                "there was no record of the writes to {disks}, as after a crash of QEMU or of its host, or for a raw disk \
+                 after a stop or a migration"
+            );
             self.record_whole_reading("tracking_lost", why);
         }
     }
@@ -207,9 +215,9 @@ impl Sender {
     }
 
     /// Takes an instant. If disks were already read for it, waits until other programs are done with the VM.
-    async fn begin(&self, asked: Asked, patient: bool) -> Result<(Standstill, Instant), Refusal> {
+    async fn begin(&self, asked: Asked, hold: Duration, patient: bool) -> Result<(Standstill, Instant), Refusal> {
         let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
-        let begin = || Standstill::begin(service, vm.id, &vm.disks, asked);
+        let begin = || Standstill::hold(service, vm.id, hold, asked);
         if patient { self.busy_wait().until_free(begin).await } else { begin().await }
     }
 
@@ -236,7 +244,7 @@ impl Sender {
         let view = instant.views.iter().find(|view| view.target == disk.target);
         view.is_some_and(|view| !view.is_tracked())
             && disk.bytes > SMALL_BYTES
-            && !self.sender_folder.is_untracked(&disk.target)
+            && !self.sender_folder.is_untracked(&disk.target, instant.frozen.run)
     }
 
     /// Compares the disks whose changes are unknown with their indexes. It reads in slices, so that others can have the

@@ -2,6 +2,8 @@
 //!
 //! Any agent answers. Questions are answered from the applied state; a Place is the owner's, and another agent forwards
 //! it with the name that the caller's certificate proved.
+//!
+//! The owner answers a Place once the chosen node's VM service has registered the replica; otherwise it tries another node.
 
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::decide::capacity;
-use crate::decide::placement::{self, Candidate, PlacementRequest};
-use crate::decide::take_over;
+use crate::decide::keep::placement::{self, Candidate, PlacementRequest};
+use crate::decide::keep::take_over;
+use crate::decide::site::capacity;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::answers::mismatched;
@@ -245,7 +247,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let holder = match (chosen, existing) {
             (Some(holder), _) => holder,
             (None, Some(replica)) if instead_of.is_none() => replica.receiver(),
-            (None, _) => return Err(no_node(&passed_over)),
+            (None, _) => return Err(placement::no_node(&passed_over)),
         };
         let command = Command::Place {
             vm: Box::new(place.vm.clone()),
@@ -323,12 +325,6 @@ fn seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     hasher.update(&place.request.sequence.to_le_bytes());
     hasher.update(&attempt.to_le_bytes());
     *hasher.finalize().as_bytes()
-}
-
-fn no_node(passed_over: &[PassedOver]) -> Refusal {
-    let reasons = placement::told(passed_over);
-    Refusal::new(Class::Failed, "no_node", format!("no node can take the replica ({reasons})"))
-        .remedy("correct one of these causes, then try again")
 }
 
 fn kept(passed_over: &[PassedOver], at: &NodeName) -> Vec<PassedOver> {

@@ -13,9 +13,8 @@ use crate::cluster::membership::renewal;
 use crate::cluster::membership::rollback;
 use crate::cluster::membership::rotation;
 use crate::cluster::owner;
-use crate::decide::proposing;
+use crate::decide::cluster::proposing;
 use crate::failover::{rehearsal, rights};
-use crate::jobs::answers;
 use crate::node::Node;
 use crate::node::admission;
 use crate::node::awaiting::{await_registered, await_settings};
@@ -26,6 +25,7 @@ use crate::node::reach;
 use crate::node::vm_list;
 use crate::send::seed;
 use crate::serve::broker;
+use crate::site::answers;
 use crate::vms::parts::Parts;
 use crate::vms::peer::{release, sibling};
 

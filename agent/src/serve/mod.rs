@@ -11,7 +11,7 @@ use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Endpoint, Gone, Link};
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::level::Level;
-use landfall_proto::limits::CONTROL_STREAMS;
+use landfall_proto::limits::{CONTROL_STREAMS, RUN_FRAME_MAX};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest};
 use landfall_proto::message::control::ControlRequest;
 use landfall_proto::message::join::JoinRequest;
@@ -42,8 +42,8 @@ const RESTART_PAUSE: Duration = Duration::from_millis(200);
 
 /// Everything that connections are handed to.
 pub struct Services {
-    /// Control, and through it the node.
-    pub control: Parts,
+    /// The node, and all that works on it.
+    pub parts: Parts,
     /// Where gossip goes.
     pub gossip: GossipInbox,
     /// Where replicas land.
@@ -59,7 +59,7 @@ pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
         match endpoint.accept().await {
             Ok(link) => {
                 let services = services.clone();
-                let tasks = services.control.node.tasks.clone();
+                let tasks = services.parts.node.tasks.clone();
                 tasks.spawn(serve(link, services));
             }
             Err(Gone::ShutDown) => return,
@@ -83,7 +83,7 @@ async fn serve(link: Link, services: Arc<Services>) {
         Alpn::Gossip => {
             if let Caller::Member { member } = link.caller().as_ref() {
                 let unfit = |why: Unfit| {
-                    services.control.node.events.refuse("gossip_refused", member.node.as_str(), why.why());
+                    services.parts.node.events.refuse("gossip_refused", member.node.as_str(), why.why());
                 };
                 services.gossip.feed(&link, unfit).await;
             }
@@ -97,7 +97,7 @@ async fn serve(link: Link, services: Arc<Services>) {
 /// immediately, so that a new node works without waiting. A member of this cluster that this node does not know yet may
 /// speak consensus, through which this node learns of it.
 async fn is_known(link: &Link, services: &Services) -> bool {
-    let node = &services.control.node;
+    let node = &services.parts.node;
     let caller = link.caller();
     let Caller::Unlisted { cap, key, fqdn, .. } = caller.as_ref() else { return true };
     if link.alpn() == Alpn::Raft || peers::vouches(node, cap, key).await {
@@ -119,7 +119,7 @@ async fn streams(link: Link, services: Arc<Services>) {
         requests.spawn(async move {
             if let Err(error) = one(&link, &services, send, receive).await {
                 tracing::debug!(alpn = ?link.alpn(), from = %link.remote(), %error, "request dropped");
-                admission::hold_against(&services.control.node, &link, &error);
+                admission::hold_against(&services.parts.node, &link, &error);
             }
             drop(slot);
         });
@@ -130,7 +130,7 @@ async fn streams(link: Link, services: Arc<Services>) {
 
 /// Reads one request and answers it. Who asks is looked up now: the lists may have changed since the connection began.
 async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvStream) -> Result<(), FrameError> {
-    let node = &services.control.node;
+    let node = &services.parts.node;
     let caller = link.caller();
     if let Caller::PeerNode { cap, .. } = caller.as_ref() {
         heard::record(node, cap);
@@ -144,13 +144,13 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
             stream.answer(async |call: RaftFrame| raft_wire::serve(node, &caller, call).await).await
         }
         Alpn::Control => {
-            stream.answer(async |request: ControlRequest| Some(services.control.answer(&caller, request).await)).await
+            stream.answer(async |request: ControlRequest| Some(services.parts.answer(&caller, request).await)).await
         }
         Alpn::Broker => match caller.cap() {
             Some(primary) => {
                 let ask = async |request: BrokerRequest| {
                     Some(match admission::admit(node, &caller, Verb::of_broker(&request), None) {
-                        Ok(()) => broker::answer_with(node, Some(&services.control.replicas), primary, request).await,
+                        Ok(()) => broker::answer_with(node, Some(&services.parts.replicas), primary, request).await,
                         Err(refusal) => BrokerAnswer::Refused(refusal),
                     })
                 };
@@ -186,6 +186,7 @@ impl Stream {
         let request = request.await.unwrap_or(Err(FrameError::Late(REQUEST_DEADLINE)))?;
         frame::take_end(&mut self.receive);
         if let Some(answer) = work(request).await {
+            let most = if self.alpn == Alpn::Control { RUN_FRAME_MAX } else { most };
             frame::answer(&mut self.send, &answer, most, self.level).await?;
         }
         drop(self.send.finish());

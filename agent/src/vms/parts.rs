@@ -5,7 +5,7 @@ use landfall_proto::level::Since;
 use landfall_proto::message::control::Figures;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
-use crate::decide::health::failed_return;
+use crate::decide::vms::health::failed_return;
 use crate::failover::Failover;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;

@@ -1,18 +1,25 @@
 //! What runs VMs on a node: the [`VmService`] trait, its one HTTP binding, the `directory` and `libvirt` services, and
-//! the node's file.
+//! the node's file. The two services do not know each other, and the agent knows neither: what they share lies beside them.
 
 pub mod aside;
 pub mod attach;
 pub mod config;
 pub mod directory;
+mod domain_disks;
+pub mod faults;
+mod foreign;
 pub mod guest;
 mod guest_files;
 pub mod instant;
+pub mod launching;
 pub mod libvirt;
 pub mod naming;
+mod processes;
+pub mod retired;
 pub mod service;
 pub mod site;
 pub mod standstill;
 pub(crate) mod vm_path;
+mod xml;
 
 pub use service::VmService;

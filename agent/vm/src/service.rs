@@ -16,11 +16,16 @@ use landfall_proto::{Class, Code, Refusal};
 pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
-use crate::instant::{Abilities, Asked, Instant, Mark, Note};
-use crate::site::{Bars, Cable, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
+pub use crate::faults::{fault_beside_untracked, fault_without};
+use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
+use crate::site::{
+    Bars, Cable, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
+};
 
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
+/// The longest that an instant can be asked for: a full comparison of a large disk, read at 1 GiB/s.
+pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// How often a guest is asked to shut down: one that is still starting does not notice its power button.
 pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
@@ -28,6 +33,8 @@ pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 pub const MISSING_AT_REPLICA: &str = "missing_at_replica";
 /// The code of the note that names the files of its host that travel with a VM.
 pub const BOOT_FILES: &str = "boot_files";
+/// The code of the note that Pacemaker runs a VM, which is gone from its host whenever that stops it.
+pub const PACEMAKER: &str = "pacemaker";
 
 /// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
 #[async_trait]
@@ -185,6 +192,19 @@ pub trait VmService: Send + Sync + 'static {
         Err(not_supported("give a VM its own images back", "VmService::reserve_images"))
     }
 
+    /// Serves an [indirect](landfall_replica::image::indirect) disk of a VM that is off or has left. As long as that has had
+    /// no gap, repeating it gives the same view.
+    async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
+        let _ = (vm, opening);
+        Err(not_supported("open a disk for the agent", "VmService::open_image"))
+    }
+
+    /// Ends what [`VmService::open_image`] has begun for `vm`. So does [`VmService::thaw_all`].
+    async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
+        let _ = vm;
+        Ok(())
+    }
+
     /// The VMs that are locked here, and those whose images are reserved.
     async fn bars(&self) -> Result<Bars, Refusal> {
         Ok(Bars::default())
@@ -195,6 +215,11 @@ pub trait VmService: Send + Sync + 'static {
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let vms = self.list().await?;
         crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
+    }
+
+    /// The folder for a new image of a VM that has none on this host, if there is one.
+    async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
+        Ok(None)
     }
 
     /// Lists or copies a file of a guest.
@@ -216,6 +241,7 @@ fn not_supported(what: &str, call: &str) -> Refusal {
 
 /// The replication settings at one revision, as a VM service gets them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsView {
     /// The revision.
     pub revision: Revision,
@@ -236,7 +262,7 @@ pub struct Registration {
     pub folder: PathBuf,
     /// What makes it startable: a failover. `None` for a replica that only receives.
     #[serde(default)]
-    pub run: Option<Run>,
+    pub run: Option<Startup>,
 }
 
 /// How much of another site's description of a VM counts here.
@@ -260,26 +286,35 @@ pub struct Terms {
     pub own_disks: Vec<DiskTarget>,
     /// How the adapters of a test reach the test network. Without a cable an adapter is on none.
     pub cables: Vec<Cable>,
+    /// Whether another node writes the images that are reserved, and this one only bars them.
+    pub for_other_node: bool,
+    /// Whether Pacemaker ran the VM here. The service knows that itself.
+    #[serde(skip)]
+    pub(crate) was_pacemakers: bool,
 }
+
+// The names under which these were released.
+#[doc(hidden)]
+pub use self::{Startup as Run, StartupImage as RunImage};
 
 /// What a failover starts. Nothing of it is started by being found: only [`VmService::start`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct Startup {
     /// Whether it is a test: a VM of its own beside the replica, whose adapters are not to be connected.
     pub test: bool,
     /// The program and its arguments.
     pub command: Vec<String>,
     /// Its images, which it alone writes, ordered by target.
-    pub images: Vec<RunImage>,
+    pub images: Vec<StartupImage>,
     /// A cloud-init NoCloud image that tells the guest its addresses, absolute: to be attached as a disk of its own,
     /// read-only. `None` where the guest keeps what it has.
     #[serde(default)]
     pub seed: Option<PathBuf>,
 }
 
-/// One disk of a [`Run`].
+/// One disk of a [`Startup`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunImage {
+pub struct StartupImage {
     /// The disk.
     pub target: DiskTarget,
     /// Its file, absolute.
@@ -299,6 +334,7 @@ pub struct KnownImage {
 
 /// Which part a VM plays on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmRole {
     /// It may run here.
@@ -313,6 +349,7 @@ pub enum VmRole {
 
 /// What a VM is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmState {
     /// Its process runs (a short freeze included).
@@ -323,6 +360,7 @@ pub enum VmState {
 
 /// A VM as the service finds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmReport {
     /// What it is.
     pub vm: VmSpec,
@@ -339,21 +377,6 @@ pub struct VmReport {
     pub images: Vec<Image>,
     /// Why it cannot be replicated, where it cannot (a missing or truncated image).
     pub fault: Option<Refusal>,
-}
-
-/// What keeps a VM with this [`VmReport::fault`] from being replicated without the disks `excluded`: nothing if it concerns
-/// them alone. The field of such a fault names each of its disks, such as `disk.vda, disk.vdb`.
-pub fn fault_without(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
-    let is_excluded = |field: &str| {
-        field.strip_prefix("disk.").is_some_and(|target| excluded.iter().any(|disk| disk.as_str() == target))
-    };
-    fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_excluded)))
-}
-
-/// As [`fault_without`], if large disks may be read whole for each point. They may once a VM is replicated: slow points are
-/// better than none.
-pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
-    fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))
 }
 
 /// The code of [`VmReport::fault`] of a VM whose images have not been checked yet.
@@ -403,6 +426,7 @@ pub struct Thawed {
 
 /// Room at a storage location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageReport {
     /// Its name in the node's file.
     pub name: StorageName,

@@ -96,6 +96,23 @@ pub struct Reservation {
     pub terms: Terms,
 }
 
+/// An indirect disk that the agent wants to reach.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Opening {
+    /// The disk.
+    pub image: Image,
+    /// The definition with which its VM has left, if it is to be written. Otherwise the VM is here, and it is only read.
+    pub retired: Option<String>,
+}
+
+impl Opening {
+    /// See the fields.
+    pub fn new(image: Image, retired: Option<String>) -> Self {
+        Self { image, retired }
+    }
+}
+
 /// What a VM service says of a VM that would start with a reserved image.
 pub(crate) const HALF_WRITTEN: &str = "an image of this VM is being brought home, and is half written";
 
@@ -113,6 +130,8 @@ pub struct Bars {
     pub locked: Vec<VmId>,
     /// The VMs whose old images are reserved.
     pub reserved: Vec<VmId>,
+    /// The VMs with a disk that is open for the agent.
+    pub opened: Vec<VmId>,
 }
 
 /// The files that `vms` have as disks, or below them. Blocks.

@@ -48,7 +48,8 @@ impl Standstill {
         Self::hold(service, vm, SLICE, Asked::default()).await
     }
 
-    async fn hold(
+    /// Takes an instant that the service ends by itself after `hold`.
+    pub async fn hold(
         service: &Arc<dyn VmService>,
         vm: VmId,
         hold: Duration,
@@ -105,7 +106,7 @@ impl Drop for Standstill {
 
 /// For how long a VM with `disks` may stand still: several times what reading them should take, so that a slow disk is
 /// no failure and an agent that dies meanwhile does not stop the VM for long.
-fn hold_for(disks: &[DiskSpec]) -> Duration {
+pub fn hold_for(disks: &[DiskSpec]) -> Duration {
     let bytes = disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
     (FREEZE_HOLD_LEAST + Duration::from_secs(bytes / FREEZE_BYTES_PER_SECOND)).min(FREEZE_HOLD_MOST)
 }

@@ -15,7 +15,7 @@ pub use crate::message::local::{FilesUse, LocalImage, LocalVm, RunFigures, Store
 pub use crate::message::point::{Consistency, Point, PointState, ProofFigures};
 pub use crate::message::reach::Reach;
 use crate::message::reading::Note;
-use crate::message::site::{JobAnswer, JobRequest, SiteAnswer, SiteRequest};
+use crate::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 pub use crate::message::traffic::Traffic;
 use crate::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use crate::refusal::Refusal;
@@ -242,7 +242,7 @@ pub enum ControlRequest {
     /// *peer*: about the plan or a run of our sites.
     Site(Form<4>, Box<SiteRequest>),
     /// About your part in a run.
-    Job(Form<4>, Box<JobRequest>),
+    Job(Form<4>, Box<MemberRequest>),
 }
 
 /// What the primary's cluster wants of the replica's.
@@ -386,5 +386,5 @@ pub enum ControlAnswer {
     /// To Site.
     Site(Form<4>, Box<SiteAnswer>),
     /// To Job.
-    Job(Form<4>, Box<JobAnswer>),
+    Job(Form<4>, Box<MemberAnswer>),
 }

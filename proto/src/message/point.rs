@@ -31,6 +31,7 @@ pub struct Point {
 
 /// What kind of instant a point is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
     /// As after a power cut: all disks at one instant of a running VM.
@@ -62,6 +63,7 @@ impl Serialize for Consistency {
 
 /// Whether a point can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum PointState {
     /// Complete on this node.

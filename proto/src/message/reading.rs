@@ -32,6 +32,7 @@ pub struct ReadingFigures {
 
 /// How far a first copy is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CopyProgress {
     /// Content that was sent.
     pub done_bytes: u64,
@@ -43,6 +44,7 @@ pub struct CopyProgress {
 
 /// How one disk was read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskReading {
     /// The disk.
     pub target: DiskTarget,
@@ -92,6 +94,7 @@ impl Note {
             "image_half_written",
             "vm_still_locked",
             "snapshots_left_behind",
+            "pacemaker_file_outdated",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -42,6 +42,14 @@ pub enum SiteRequest {
     Rehearse(Form<5>, Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
     /// Would you drop your branch of this VM if we kept ours?
     Obeys(Form<5>, VmId),
+    /// No node of ours has these VMs any more, although all answer.
+    Gone(Form<5>, Vec<VmId>),
+    /// So many VMs of ours have no replica, and are not exempt.
+    Unexempt(Form<5>, u32),
+    /// Where these VMs have come from.
+    Provenances(Form<5>, Vec<crate::model::Provenance>),
+    /// Exactly these VMs cannot be sent until a person mends them.
+    Stuck(Form<5>, Vec<VmId>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -69,7 +77,7 @@ pub enum SiteAnswer {
 /// A request of a member, for a run or for the page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum JobRequest {
+pub enum MemberRequest {
     /// What do you see of these VMs?
     Signs(Vec<VmId>),
     /// Give me the picture of this VM's screen in this run, from this byte on.
@@ -194,6 +202,14 @@ pub enum GuestSigns {
     Answers(String),
 }
 
+impl GuestSigns {
+    /// What a TCP port of the guest shows.
+    pub fn of_port(port: u16, is_open: bool) -> Self {
+        let what = format!("port {port}");
+        if is_open { Self::Answers(what) } else { Self::Silent(what) }
+    }
+}
+
 /// Some minutes of a VM's replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
@@ -205,10 +221,10 @@ pub struct Sample {
     pub bytes: u64,
 }
 
-/// The answer to a [`JobRequest`] that has more to say than "done".
+/// The answer to a [`MemberRequest`] that has more to say than "done".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum JobAnswer {
+pub enum MemberAnswer {
     /// To Signs, in the order of the request.
     Signs(Vec<Signs>),
     /// To Screenshot; empty after its end.
@@ -232,3 +248,7 @@ pub enum JobAnswer {
     /// To Room.
     Room(Form<5>, Vec<StorageRoom>),
 }
+
+// The names under which these were released.
+#[doc(hidden)]
+pub use self::{MemberAnswer as JobAnswer, MemberRequest as JobRequest};

@@ -7,6 +7,7 @@ use crate::refusal::Refusal;
 
 /// What one adapter has, both families together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Addresses {
     /// Its addresses.

@@ -14,6 +14,7 @@ use crate::refusal::Refusal;
 
 /// IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Family {
     /// IPv4.
@@ -88,6 +89,7 @@ pub fn unusable(address: &IpAddr) -> Option<&'static str> {
 
 /// An address of an adapter together with its mask: `10.9.0.5/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "String"))]
 pub struct HostAddress {
     ip: IpAddr,
     length: u8,
@@ -176,6 +178,7 @@ impl FromStr for HostAddress {
 
 /// A subnet: `10.1.0.0/16`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "String"))]
 pub struct Subnet {
     network: IpAddr,
     length: u8,

@@ -27,6 +27,7 @@ pub struct Allowance {
 
 /// The most bytes that a primary's replicas may take on a node; `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Quota(pub Option<u64>);
 
@@ -76,6 +77,7 @@ fn size(text: &str) -> Option<u64> {
 
 /// The bridges and networks that a primary's VMs may join, by their names at this site; `None` is any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Networks(pub Option<BTreeSet<String>>);
 

@@ -166,6 +166,7 @@ impl fmt::Display for Window {
 
 /// Limits by the time of the week, in UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Bandwidth {
     windows: Vec<Window>,

@@ -19,6 +19,7 @@ pub struct Return {
 
 /// One side of a relationship, as its own cluster calls it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Side {
     /// This cluster's.

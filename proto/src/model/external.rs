@@ -13,6 +13,7 @@ pub const HOST_MAX: usize = 64;
 
 /// An IP address or a DNS name, with a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct HostPort {
     host: String,

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
-use crate::model::{FailoverStep, Loss, PointName, PromotionId};
+use crate::id::{Epoch, Fqdn, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
+use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return};
 
 /// A step of one VM that agents know since level 5.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +26,45 @@ pub enum HistoryStep {
     },
     /// The VM that is at this site stops, what it wrote is kept, and it starts again from an older point.
     Rewind(Box<Rewind>),
+    /// The VM that is at this site replicates to this site from now on, and keeps its home. A failover becomes final.
+    Redirect(Fqdn),
+    /// The same, and that site is its home from now on.
+    Rehome(Fqdn),
+    /// This site is the home of the VM that has come here.
+    Adopt,
+    /// The VM becomes a replica of the site that runs it, although no node has its old copy any more.
+    ReturnEmpty {
+        /// What it comes back from.
+        back: Return,
+        /// The promotion's parent.
+        parent: Option<PromotionId>,
+        /// The site that runs it, as its certificate proved it.
+        from: Fqdn,
+        /// The node that gets the first copy.
+        holder: MemberId,
+    },
+}
+
+/// What a site still has of a VM that has left it by a failover, and that it keeps no replica of.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldCopy {
+    /// The site.
+    pub site: Fqdn,
+    /// The failover.
+    pub back: Return,
+    /// What that descends from.
+    pub parent: Option<PromotionId>,
+}
+
+/// Where a VM has come from. The site of its replica knows that too, since it may have to run the VM next.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provenance {
+    /// The VM.
+    pub vm: VmId,
+    /// Its home, unless that is the site that runs it.
+    pub home: Option<Fqdn>,
+    /// Its old copies that have not given way yet.
+    pub old_copies: Vec<OldCopy>,
 }
 
 /// A failover of a VM that is at this site already.

@@ -35,7 +35,7 @@ pub use cap_address::CapAddress;
 pub use command::{Answer, Command, Outcome, Proposal};
 pub use compression::Compression;
 pub use external::{External, HOST_MAX, HostPort};
-pub use history::{Dating, HistoryStep, Rewind};
+pub use history::{Dating, HistoryStep, OldCopy, Provenance, Rewind};
 pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
 pub use network::{NetworkChange, NetworkRule};

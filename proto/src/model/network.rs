@@ -7,6 +7,7 @@ use crate::model::{Addresses, Family, Subnet};
 
 /// Addresses of VMs that come from a peer: an address in `from` there becomes the one with the same host bits in `to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkRule {
     /// The peer's CAP.
     pub peer: Fqdn,

@@ -13,6 +13,7 @@ use crate::refusal::Refusal;
 
 /// How often a change set is due. It is encoded as its seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "u32", extend("enum" = [5, 15, 30, 300, 900])))]
 pub enum Frequency {
     /// Every 30 seconds.
     HalfMinute,

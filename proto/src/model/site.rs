@@ -4,14 +4,16 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::shorten;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
-use crate::level::Form;
+use crate::level::{Form, Level};
 use crate::model::{
-    Boot, Dating, FailoverStep, HistoryStep, PointName, Profile, PromotionId, Protection, Proven, Rewind, VmPlan,
+    Boot, Dating, FailoverStep, HistoryStep, LaunchImage, PointName, Profile, PromotionId, Protection, Proven,
+    Provenance, Rewind, VmPlan,
 };
 use crate::refusal::Refusal;
 
 /// What a run is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Goal {
     /// The VMs' site is lost, and their replicas start.
@@ -33,6 +35,7 @@ impl Goal {
 
 /// How far a VM is in a run. It only moves forward, and each goal skips some steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunStep {
     /// It waits for its turn.
@@ -193,11 +196,18 @@ pub struct SiteRun {
 }
 
 impl SiteRun {
-    /// The most VMs of a run: it travels in one frame.
+    /// The most VMs of a run below level 5, where it travels in one control frame.
     pub const VMS_MAX: usize = 200;
+    /// The most VMs of a run from level 5 on.
+    pub const VMS_MAX_SINCE_5: usize = 2_000;
 
     /// The most bytes of a text in it.
     pub const TEXT_MAX: usize = 500;
+
+    /// The most VMs of a run at `level`.
+    pub fn vms_max(level: Level) -> usize {
+        if level >= Level(5) { Self::VMS_MAX_SINCE_5 } else { Self::VMS_MAX }
+    }
 
     /// The row of a VM.
     pub fn row(&self, vm: VmId) -> Option<&RunVm> {
@@ -222,7 +232,8 @@ impl SiteRun {
             usize::from(proof.is_some()) + usize::from(note.is_some()) + 2 * refusals
         };
         let count: usize = self.vms.iter().map(|row| texts(&row.progress)).sum();
-        let bytes = (16_000 / count.max(1)).min(Self::TEXT_MAX);
+        let all = if self.vms.len() > Self::VMS_MAX { 240 * self.vms.len() } else { 16_000 };
+        let bytes = (all / count.max(1)).min(Self::TEXT_MAX);
         self.vms.iter_mut().for_each(|row| row.progress = std::mem::take(&mut row.progress).bounded(bytes));
         self.fault.iter_mut().for_each(|fault| shorten_refusal(fault, Self::TEXT_MAX));
         shorten(&mut self.by, 200);
@@ -292,4 +303,21 @@ pub enum SiteChange {
     History(Form<5>, VmId, HistoryStep),
     /// A VM that waits in this run goes back to an older point, and has this progress afterwards.
     GoBack(Form<5>, u64, VmId, Box<Progress>, Box<Rewind>),
+    /// Some rows of a run that is too large for one entry, how many come before them, and how many there are. The run
+    /// begins with its last row.
+    BeginPart(Form<5>, Box<SiteRun>, u32, u32),
+    /// Of the replicated VMs of this site, which may be the own one, exactly these are gone.
+    Gone(Form<5>, Fqdn, Vec<VmId>),
+    /// Whether this VM is forgotten by its host whenever it stops.
+    Transient(Form<5>, VmId, bool),
+    /// So many VMs of this peer have no replica, and are not exempt.
+    Unexempt(Form<5>, Fqdn, u32),
+    /// Where these VMs of this peer have come from.
+    Provenances(Form<5>, Fqdn, Vec<Provenance>),
+    /// Whether this VM cannot be sent until a person mends it.
+    Stuck(Form<5>, VmId, bool),
+    /// This node is about to write these volumes of a VM that has left by this failover; none ends that.
+    Bar(Form<5>, MemberId, VmId, PromotionId, Vec<LaunchImage>),
+    /// This node keeps its VMs from starting with these volumes of that VM, or says why it cannot.
+    Barred(Form<5>, MemberId, VmId, Vec<LaunchImage>, Option<Refusal>),
 }

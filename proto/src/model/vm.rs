@@ -7,6 +7,7 @@ use crate::model::Addresses;
 
 /// One disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskSpec {
     /// Its place in the VM.
     pub target: DiskTarget,
@@ -16,6 +17,7 @@ pub struct DiskSpec {
 
 /// How an adapter is emulated: failover addresses need a synthetic one (Hyper-V page, section 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum AdapterKind {
     /// Paravirtual.
@@ -26,6 +28,7 @@ pub enum AdapterKind {
 
 /// One network adapter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Adapter {
     /// Its name, unique in the VM.
     pub name: String,
@@ -40,6 +43,7 @@ pub struct Adapter {
 
 /// What the replica's cluster must know to register a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmSpec {
     /// Its identity.
     pub id: VmId,
@@ -66,6 +70,7 @@ impl VmSpec {
 
 /// What runs a VM: the command of its primary's VM service, which a failover starts over the replica's disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Launch {
     /// The program and its arguments; empty where nothing is known.
     pub command: Vec<String>,
@@ -75,6 +80,7 @@ pub struct Launch {
 
 /// A disk's image as a command names it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LaunchImage {
     /// The disk.
     pub target: DiskTarget,

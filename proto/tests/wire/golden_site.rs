@@ -4,7 +4,7 @@ use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::{
-    FilesRequest, FoundFiles, GuestSigns, JobAnswer, JobRequest, KeptBranch, RunPlan, Sample, Signs, SiteAnswer,
+    FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, Signs, SiteAnswer,
     SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
@@ -90,7 +90,26 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Dated(Form, MemberId::from_number(3), vec![dating]),
         SiteChange::History(Form, vm(), HistoryStep::Reopen(promotion_id())),
         SiteChange::GoBack(Form, 1, vm(), Box::default(), rewind()),
+        SiteChange::BeginPart(Form, Box::new(run()), 200, 500),
+        SiteChange::Gone(Form, run().peer, vec![vm()]),
+        SiteChange::Transient(Form, vm(), true),
+        SiteChange::Unexempt(Form, run().peer, 9),
+        SiteChange::Provenances(Form, run().peer, vec![provenance()]),
+        SiteChange::Stuck(Form, vm(), true),
+        SiteChange::Bar(Form, MemberId::from_number(3), vm(), promotion_id(), volumes()),
+        SiteChange::Barred(Form, MemberId::from_number(3), vm(), volumes(), Some(refusal())),
     ]
+}
+
+fn volumes() -> Vec<landfall_proto::model::LaunchImage> {
+    let target = "vda".parse().unwrap();
+    vec![landfall_proto::model::LaunchImage { target, path: "rbd:vms/db".to_owned(), raw: true }]
+}
+
+fn provenance() -> landfall_proto::model::Provenance {
+    let back = landfall_proto::model::Return { id: promotion_id(), point: point_name(), branch: true };
+    let old = landfall_proto::model::OldCopy { site: run().peer, back, parent: None };
+    landfall_proto::model::Provenance { vm: vm(), home: Some(run().peer), old_copies: vec![old] }
 }
 
 fn rewind() -> Box<Rewind> {
@@ -104,7 +123,7 @@ fn rewind() -> Box<Rewind> {
     })
 }
 
-fn history_steps() -> [HistoryStep; 5] {
+fn history_steps() -> [HistoryStep; 9] {
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
@@ -112,10 +131,19 @@ fn history_steps() -> [HistoryStep; 5] {
         HistoryStep::Reopen(id),
         HistoryStep::Test { id, point, node },
         HistoryStep::Rewind(rewind()),
+        HistoryStep::Redirect(run().peer),
+        HistoryStep::Rehome(run().peer),
+        HistoryStep::Adopt,
+        HistoryStep::ReturnEmpty {
+            back: landfall_proto::model::Return { id, point, branch: true },
+            parent: Some(id),
+            from: run().peer,
+            holder: node,
+        },
     ]
 }
 
-fn site_requests() -> [SiteRequest; 10] {
+fn site_requests() -> [SiteRequest; 14] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -127,6 +155,10 @@ fn site_requests() -> [SiteRequest; 10] {
         SiteRequest::Cancel(promotion_id()),
         SiteRequest::Rehearse(Form, Box::new(run()), vec![(vm(), disks())]),
         SiteRequest::Obeys(Form, vm()),
+        SiteRequest::Gone(Form, vec![vm()]),
+        SiteRequest::Unexempt(Form, 9),
+        SiteRequest::Provenances(Form, vec![provenance()]),
+        SiteRequest::Stuck(Form, vec![vm()]),
     ]
 }
 
@@ -138,28 +170,28 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [JobRequest; 15] {
+fn job_requests() -> [MemberRequest; 15] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
-        JobRequest::Signs(vec![vm()]),
-        JobRequest::Screenshot { run: promotion_id(), vm: vm(), offset: 4096 },
-        JobRequest::Frames(promotion_id(), vec![("br0".into(), vec![0xff; 14])]),
-        JobRequest::History(vm()),
-        JobRequest::Guest(vm()),
-        JobRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
-        JobRequest::Choose(vm()),
-        JobRequest::OldImages(Form, vm(), disks()),
-        JobRequest::Former(Form, vm()),
-        JobRequest::Branches(Form, vm()),
-        JobRequest::SeenBy(Form, vm(), UnixMillis(34)),
-        JobRequest::ExportBranch(Form, vm(), promotion_id(), "/srv/back".into()),
-        JobRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
-        JobRequest::RemovePoints(Form, vm(), vec![point_name()]),
-        JobRequest::Room(Form),
+        MemberRequest::Signs(vec![vm()]),
+        MemberRequest::Screenshot { run: promotion_id(), vm: vm(), offset: 4096 },
+        MemberRequest::Frames(promotion_id(), vec![("br0".into(), vec![0xff; 14])]),
+        MemberRequest::History(vm()),
+        MemberRequest::Guest(vm()),
+        MemberRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
+        MemberRequest::Choose(vm()),
+        MemberRequest::OldImages(Form, vm(), disks()),
+        MemberRequest::Former(Form, vm()),
+        MemberRequest::Branches(Form, vm()),
+        MemberRequest::SeenBy(Form, vm(), UnixMillis(34)),
+        MemberRequest::ExportBranch(Form, vm(), promotion_id(), "/srv/back".into()),
+        MemberRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
+        MemberRequest::RemovePoints(Form, vm(), vec![point_name()]),
+        MemberRequest::Room(Form),
     ]
 }
 
-fn job_answers() -> [JobAnswer; 11] {
+fn job_answers() -> [MemberAnswer; 11] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -173,17 +205,21 @@ fn job_answers() -> [JobAnswer; 11] {
     let files = vec!["/srv/vda.qcow2".into()];
     let branch = KeptBranch { id: promotion_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
     [
-        JobAnswer::Signs(vec![signs]),
-        JobAnswer::Bytes(vec![0x89, b'P']),
-        JobAnswer::History(vec![Sample { at: UnixMillis(42), lag_seconds: 31, bytes: 4096 }]),
-        JobAnswer::Guest(GuestSigns::Unaskable),
-        JobAnswer::Files(FoundFiles { lines: vec!["fstab".into()], left_out: 2, written: Some(("/srv/a".into(), 9)) }),
-        JobAnswer::Chosen(5),
-        JobAnswer::Notes(Form, vec!["its disks return".into()]),
-        JobAnswer::Former(Form, "default".parse().unwrap(), Vec::new()),
-        JobAnswer::Branches(Form, vec![branch]),
-        JobAnswer::Freed(Form, 4096),
-        JobAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
+        MemberAnswer::Signs(vec![signs]),
+        MemberAnswer::Bytes(vec![0x89, b'P']),
+        MemberAnswer::History(vec![Sample { at: UnixMillis(42), lag_seconds: 31, bytes: 4096 }]),
+        MemberAnswer::Guest(GuestSigns::Unaskable),
+        MemberAnswer::Files(FoundFiles {
+            lines: vec!["fstab".into()],
+            left_out: 2,
+            written: Some(("/srv/a".into(), 9)),
+        }),
+        MemberAnswer::Chosen(5),
+        MemberAnswer::Notes(Form, vec!["its disks return".into()]),
+        MemberAnswer::Former(Form, "default".parse().unwrap(), Vec::new()),
+        MemberAnswer::Branches(Form, vec![branch]),
+        MemberAnswer::Freed(Form, 4096),
+        MemberAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
     ]
 }
 

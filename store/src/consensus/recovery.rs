@@ -4,6 +4,9 @@
 //! incarnation are above every one of the last, so whatever an older node sends later is older. The next incarnation is
 //! one snapshot, which is written in one batch and contains an entry that no log has: it replaces whatever snapshot
 //! there is, and a crash leaves either incarnation whole.
+//!
+//! The last commits may have handed a VM over. So the cluster then asks the other one which of them may run each VM; until that
+//! answers, VMs that run continue and nothing is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

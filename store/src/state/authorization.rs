@@ -125,10 +125,16 @@ impl State {
         self.put_entry(&entry, trusted.unwrap_or(was_trusted), allowance)
     }
 
+    /// The entry that `primary` needs to replicate here; none if one covers it, or if none is needed.
+    pub fn missing_entry(&self, primary: &Fqdn) -> Result<Option<AuthorizationEntry>, Refusal> {
+        let is_missing = self.entry_of(primary).is_none() && !self.resolved_settings().allowed_from_any_server;
+        is_missing.then(|| self.present_entry(&primary.as_str().parse()?)).transpose()
+    }
+
     /// Enables replication, and gives `primary` an entry unless one covers it.
     pub(super) fn accept_replicas_of(&mut self, entry: Entry, primary: &Fqdn) -> Answer {
-        if self.entry_of(primary).is_none() && !self.resolved_settings().allowed_from_any_server {
-            self.authorize(&self.present_entry(&primary.as_str().parse()?)?)?;
+        if let Some(missing) = self.missing_entry(primary)? {
+            self.authorize(&missing)?;
         }
         let enabled = [("replication_enabled".to_owned(), Some("true".to_owned()))];
         self.set(entry, &enabled.into(), None, "peer invite --authorize")

@@ -38,6 +38,12 @@ impl State {
             HistoryStep::Reopen(id) => self.reopen(vm, *id),
             HistoryStep::Test { id, point, node } => self.test_beside(entry, vm, *id, *point, *node),
             HistoryStep::Rewind(rewind) => self.rewind(entry, vm, rewind),
+            HistoryStep::Redirect(to) => self.redirect(entry, vm, to, false),
+            HistoryStep::Rehome(to) => self.redirect(entry, vm, to, true),
+            HistoryStep::Adopt => self.adopt(vm),
+            HistoryStep::ReturnEmpty { back, parent, from, holder } => {
+                self.return_empty(entry, vm, from, (*back, *parent), *holder)
+            }
             _ => Err(Refusal::invalid("step", "unknown", "upgrade this node")),
         }
     }

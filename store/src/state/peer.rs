@@ -93,10 +93,13 @@ impl State {
 
     /// Forgets a peer and stops what is replicated from and to it.
     pub(super) fn unpair(&mut self, cap: &Fqdn) -> Answer {
-        if self.peers.take(cap).is_none() {
+        let Some(peer) = self.peers.take(cap) else {
             let remedy = "`landfall peer list` shows the clusters that this one is paired with";
             return Err(Refusal::not_found("peer", cap.as_str()).remedy(remedy));
-        }
+        };
+        self.retain_ca_of(&peer);
+        self.site.unexempt.take(cap);
+        self.site.beginning.take(cap);
         self.forget_farewells(cap);
         self.site.unprotected.take(cap);
         if self.site.protection.as_ref().is_some_and(|rule| rule.to == *cap) {

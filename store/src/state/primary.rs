@@ -94,8 +94,10 @@ impl State {
             formats,
         };
         self.primaries.put(vm.id, primary);
-        // Where a VM's replication is enabled is its home, also where an earlier failover brought it there.
-        self.homes.put(vm.id, Vec::new());
+        if self.has_no_other_home(vm.id) {
+            self.homes.put(vm.id, Vec::new());
+        }
+        self.restore_options(vm.id);
         self.site.exempt.take(&vm.id);
         self.take_farewell_back(vm.id, to);
         Ok(Outcome::Done)
@@ -135,6 +137,8 @@ impl State {
                 self.refuse_branched(vm)?;
             }
         }
+        self.retain_options(vm);
+        self.end_stay(entry, vm, None);
         self.departures.take(&vm);
         if self.level >= Level(5) {
             self.tests.take(&vm);
@@ -193,6 +197,7 @@ impl State {
                 .remedy("the sender has changed meanwhile: try again"));
         }
         let free = primary.sender.is_none() || down || planted::is(Bug::SenderTakenFromLiveNode);
+        self.site.gone.take(&vm);
         let Some(primary) = self.primaries.edit(&vm) else { return Ok(Outcome::Done) };
         if free {
             primary.sender = Some(member);

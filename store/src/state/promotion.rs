@@ -219,7 +219,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn may_start(&self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn may_start(&self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Completed | PromotionState::Reversing => Ok(Outcome::Done),
             PromotionState::Withdrawing | PromotionState::Abandoning => {

@@ -260,6 +260,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.tests.take(&vm);
+        self.site.origins.take(&vm);
         self.replicas.take(&vm);
         self.reconcile_failover_addresses(vm);
         self.forget_lineage(vm);

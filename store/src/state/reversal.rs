@@ -8,14 +8,11 @@
 //! A branch is recorded where the VM was, as a [`Rival`]. Which of two promotions are siblings says the parent that both
 //! name; clocks say nothing.
 
-use landfall_proto::id::{Epoch, Fqdn, VmId};
-use landfall_proto::level::Since;
-use landfall_proto::model::{
-    Answer, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Return, Rival, Side,
-};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::model::{Answer, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side};
+use landfall_proto::{Class, Refusal};
 
-use super::replica::first_assignment;
 use super::site::SentAs;
 use super::{Entry, Phase, State};
 use crate::limits;
@@ -29,9 +26,9 @@ pub fn keep_what_runs_at(from: &Fqdn) -> String {
 }
 
 /// What helps where two clusters disagree about a VM.
-const COMPARE_STATUS: &str = "compare `landfall failover status VM` at both clusters";
+pub(super) const COMPARE_STATUS: &str = "compare `landfall failover status VM` at both clusters";
 
-fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+pub(super) fn refused(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy)
 }
 
@@ -110,6 +107,11 @@ impl State {
         }
         let replica = self.require_replica(vm)?.clone();
         Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
+        let to = self.destination(vm).unwrap_or(&replica.primary).clone();
+        // A site that the VM has left by an earlier failover keeps its replica under that one.
+        let earlier = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
+        self.retain_old_copy(vm, Some(&to));
+        self.site.gone.take(&vm);
         let SentAs { limit, mut excluded, regained } = self.site.take_sent_as(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
         let spec = replica.vm.clone().without(&regained);
@@ -117,7 +119,7 @@ impl State {
         excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {
             vm: self.at_home(spec),
-            to: replica.primary.clone(),
+            to,
             frequency: replica.frequency,
             recovery_points: replica.recovery_points,
             sender: None,
@@ -138,7 +140,7 @@ impl State {
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
         let lineage = self.end_rewind(vm, id);
-        self.lineages.put(vm, lineage);
+        self.lineages.put(vm, earlier.unwrap_or(lineage));
         self.reconcile_stops();
         Ok(Outcome::Done)
     }
@@ -153,8 +155,10 @@ impl State {
             let message = format!("the failover of VM {vm} is not completed");
             return Err(refused("not_completed", message, "complete it first: `landfall failover complete VM`"));
         }
-        let detached = self.lineages.keys().filter(|vm| self.is_detached(**vm)).count();
-        Self::room(detached, limits::DETACHED, "VMs of clusters that were given up")?;
+        self.refuse_detaching()?;
+        self.retain_old_copy(vm, None);
+        self.retain_options(vm);
+        self.forget_home(vm);
         self.forget_promotion(vm);
         self.tests.take(&vm);
         self.replicas.take(&vm);
@@ -164,125 +168,15 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    pub(super) fn refuse_detaching(&self) -> Result<(), Refusal> {
+        let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
+        let most = if self.level >= Level(5) { limits::ORIGINS } else { limits::DETACHED };
+        Self::room(detached, most, "VMs of clusters that were given up")
+    }
+
     /// Whether `vm` came here by a failover and is replicated neither way any more.
     pub fn is_detached(&self, vm: VmId) -> bool {
         self.vm(vm).phase() == Phase::Detached
-    }
-
-    /// Why this cluster cannot keep the replica of `vm`, which `from` runs under the promotion `id`: all reasons.
-    pub fn return_blockers(&self, vm: VmId, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
-        let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
-        // The refusals are read at the other cluster.
-        let here = self.named();
-        let Some(primary) = self.primaries.get(&vm) else {
-            let message = format!("VM {vm} is not a primary of {here}");
-            let remedy = format!(
-                "where it runs, run `landfall failover complete {vm}`, `landfall vm disable {vm}`, then `landfall vm \
-                 enable {vm} --to {here}`"
-            );
-            blockers.push(refused("no_primary", message, &remedy));
-            return blockers;
-        };
-        let name = &primary.vm.name;
-        if primary.to != *from {
-            let message = format!("{name} replicates to {}, not to {from}", primary.to);
-            let remedy = format!("run `landfall vm disable {vm}` at {here} first");
-            blockers.push(refused("other_peer", message, &remedy));
-        }
-        if primary.sender.is_none() {
-            let message = format!("no node of {here} has the disks of {name}");
-            let remedy = format!(
-                "copy the VM's folder back to a node of {here}; if its disks are gone, run `landfall vm disable {vm}` \
-                 at {here}, then where it runs `landfall failover complete {vm}`, `landfall vm disable {vm}` and \
-                 `landfall vm enable {vm} --to {here}`"
-            );
-            blockers.push(refused("no_disks", message, &remedy));
-        }
-        if self.lineage(vm) != parent {
-            let message = format!("{here} has another promotion of {name} than the one that was failed over");
-            blockers.push(refused("other_promotion", message, COMPARE_STATUS));
-        }
-        if let Err(blocker) = self.has_yielded(vm, id, name.as_str(), from) {
-            blockers.push(blocker);
-        }
-        blockers.extend(Self::room(self.replicas.len(), limits::REPLICAS, "replicas").err());
-        blockers
-    }
-
-    /// Whether the right to run went over with the promotion `id`, or was given up for it.
-    fn has_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
-        if let Some(departure) = self.departures.get(&vm) {
-            if departure.id == id && departure.state.released().is_some() {
-                return Ok(());
-            }
-            let here = self.named();
-            let message = format!("another planned failover of {name} is under way");
-            let remedy =
-                format!("wait until that one ends, or take it back: `landfall failover cancel {vm}` at {here}");
-            return Err(refused("failing_over", message, &remedy));
-        }
-        match self.rivals.get(&vm).filter(|rival| rival.id == id) {
-            Some(rival) if rival.yielded => Ok(()),
-            Some(rival) if rival.keep == Some(Side::Here) => {
-                let message = format!("the branch of {name} at {} was chosen to be kept", self.named());
-                Err(refused("kept_here", message, "do not reverse: replication continues in the old direction"))
-            }
-            _ => {
-                let message = format!("{} has not given up the right to run {name}", self.named());
-                Err(refused(Code::NotYielded.word(), message, &keep_what_runs_at(from)))
-            }
-        }
-    }
-
-    /// P: its record becomes a replica, held where the VM's disks are.
-    pub(super) fn return_home(
-        &mut self,
-        entry: Entry,
-        vm: VmId,
-        from: &Fqdn,
-        back: Return,
-        parent: Option<PromotionId>,
-    ) -> Answer {
-        // Its answer was lost.
-        if let Some(replica) = self.replicas.get(&vm)
-            && replica.primary == *from
-            && self.lineage(vm) == Some(back.id)
-        {
-            return Ok(Outcome::Epoch(replica.epoch));
-        }
-        if let Some(blocker) = self.return_blockers(vm, back.id, parent, from).into_iter().next() {
-            return Err(blocker);
-        }
-        let permit = self.permit(from)?;
-        let primary = self.require_primary(vm)?;
-        let Some(holder) = primary.sender else { return Err(Refusal::not_found("node", "sender")) };
-        let often = (primary.frequency, primary.recovery_points);
-        let spec = primary.vm.clone();
-        self.retain_sent_as(&primary.clone());
-        self.leave_home(&spec);
-        let replica = first_assignment(entry, spec, from.clone(), permit, often, holder);
-        let branch = !self.departures.contains(&vm);
-        self.primaries.take(&vm);
-        self.departures.take(&vm);
-        self.forget_lineage(vm);
-        self.replicas.put(vm, replica);
-        self.lineages.put(vm, back.id);
-        self.returns.put(vm, Return { branch, ..back });
-        Ok(Outcome::Epoch(Epoch(entry.position)))
-    }
-
-    /// P: the holder has made a point of the disks that the VM had here.
-    pub(super) fn returned(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
-        if self.returns.get(&vm).is_none_or(|back| back.id != id) {
-            return Ok(Outcome::Done);
-        }
-        self.returns.take(&vm);
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.acknowledged = true;
-            replica.in_sync.insert(replica.holder);
-        }
-        self.resume_rewind(entry, vm);
-        Ok(Outcome::Done)
     }
 
     /// P: the other cluster runs a branch. Of the same parent, it is a divergence; any other one is not this VM's.
@@ -291,13 +185,18 @@ impl State {
             return Ok(Outcome::Done);
         }
         let primary = self.require_primary(vm)?;
+        let is_third = self.may_have_branch(vm, &rival.from);
         // Its cluster has dropped it for good: to give way to it would leave the VM without any branch.
         let dropped = self.dropped.get(&vm).is_some_and(|ids| ids.contains(&rival.id));
         let other = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
-        let stale = primary.to != rival.from || other || dropped;
+        let stale = (primary.to != rival.from && !is_third) || other || dropped;
         if stale {
             let message = format!("{} does not run under the promotion that the branch was made from", primary.vm.name);
             return Err(refused("other_promotion", message, COMPARE_STATUS));
+        }
+        if is_third {
+            // The choice is made with the site that runs it.
+            self.send_to(entry, vm, &rival.from);
         }
         let fresh = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, fresh);

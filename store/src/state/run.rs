@@ -123,9 +123,14 @@ impl State {
             return Ok(());
         }
         self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
-        Self::room(run.vms.len().saturating_sub(1), SiteRun::VMS_MAX, "VMs in one run")?;
+        Self::room(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        let is_failback = run.goal == Goal::Failback && self.level >= Level(5);
         let mut seen = BTreeSet::new();
-        let is_foreign = |row: &&RunVm| !seen.insert(row.vm) || self.vm(row.vm).peer() != Some(&run.peer);
+        let is_foreign = |row: &&RunVm| {
+            // It may replicate to a third site meanwhile.
+            let goes_home = is_failback && !run.arrives && self.has_vm_itself(row.vm);
+            !seen.insert(row.vm) || (self.vm(row.vm).peer() != Some(&run.peer) && !goes_home)
+        };
         if let Some(row) = run.taking_part().find(is_foreign) {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
         }
@@ -135,19 +140,64 @@ impl State {
         let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
         let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
         run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
-        // One peer's runs must not push another's out: they go first.
-        let ended = |peer: Option<&Fqdn>| {
-            let mut all = self.site.runs.iter().filter(|(_, old)| old.ended_at.is_some());
-            all.find(|(_, old)| peer.is_none_or(|peer| old.peer == *peer)).map(|(number, _)| *number)
-        };
-        let has_many = self.site.runs_with(&run.peer).count() > limits::SITE_RUNS / 4;
-        if let Some(oldest) = ended(has_many.then_some(&run.peer)).filter(|_| self.site.runs.len() >= limits::SITE_RUNS)
-            && let Some(gone) = self.site.runs.take(&oldest)
-            && self.level >= Level(5)
-        {
-            self.retain_recovered(&gone);
+        self.make_room_for(&run);
+        for vm in run.taking_part().map(|row| row.vm).filter(|_| is_failback && run.arrives) {
+            self.forget_home(vm);
+            if !self.homes.contains(&vm) {
+                self.homes.put(vm, Vec::new());
+            }
         }
         self.site.runs.put(number, run);
+        Ok(())
+    }
+
+    /// Forgets the oldest runs that have ended.
+    fn make_room_for(&mut self, run: &SiteRun) {
+        let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
+        let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
+        while is_full || (self.level >= Level(5) && rows(self) > limits::RUN_ROWS) {
+            // One peer's runs must not push another's out: they go first.
+            let own = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
+            let has_many =
+                own().count() > limits::SITE_RUNS / 4 || (!is_full && own().sum::<usize>() > limits::RUN_ROWS / 4);
+            let goes = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
+            let oldest = self.site.runs.iter().find(|(_, old)| goes(old)).map(|(number, _)| *number);
+            let Some(gone) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
+            if self.level >= Level(5) {
+                self.retain_recovered(&gone);
+            }
+            is_full = false;
+        }
+    }
+
+    /// Takes the rows of a run that follow `before` others, and begins it once it has `all`. A request may have reached two
+    /// nodes, so rows can come twice.
+    pub(super) fn begin_part(
+        &mut self,
+        entry: Entry,
+        part: &SiteRun,
+        before: usize,
+        all: usize,
+    ) -> Result<(), Refusal> {
+        if self.site.half(&part.peer, part.token).is_some() {
+            return Ok(());
+        }
+        self.peers.get(&part.peer).ok_or_else(|| Refusal::not_found("peer", part.peer.as_str()))?;
+        Self::room(all.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        let known = self.site.beginning.get(&part.peer).filter(|known| known.token == part.token);
+        let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
+        let Some(repeated) = vms.len().checked_sub(before) else {
+            let message = format!("another run with {} is being begun", part.peer);
+            return Err(refused("site_run", message, "`landfall site status` shows it"));
+        };
+        vms.extend(part.vms.iter().skip(repeated).cloned());
+        let run = SiteRun { vms, ..part.clone() };
+        if run.vms.len() < all {
+            self.site.beginning.put(part.peer.clone(), run);
+            return Ok(());
+        }
+        self.begin_run(entry, &run)?;
+        self.site.beginning.take(&part.peer);
         Ok(())
     }
 

@@ -10,7 +10,10 @@ use landfall_proto::model::{
 use serde::{Deserialize, Serialize};
 
 use super::history::Rewinding;
+use super::options::FormerOptions;
+use super::origin::Origin;
 use super::vm::check_points;
+use super::volume_bars::VolumeBar;
 use super::{Entry, State, Table};
 use crate::limits;
 
@@ -43,6 +46,22 @@ pub struct SiteState {
     pub(super) recovered: Table<VmId, PromotionId>,
     /// VMs that were at this site and go back to an older point, until they are primaries again.
     pub(super) rewinds: Table<VmId, Rewinding>,
+    /// Where VMs have come from, if their replication does not tell.
+    pub(super) origins: Table<VmId, Origin>,
+    /// The options of VMs whose replication has ended.
+    pub(super) options: Table<VmId, FormerOptions>,
+    /// VMs that are gone from their own site, and since when.
+    pub(super) gone: Table<VmId, UnixMillis>,
+    /// Primaries that their host forgets whenever they stop.
+    pub transient: Table<VmId, ()>,
+    /// VMs that cannot be sent until a person mends them.
+    pub stuck: Table<VmId, ()>,
+    /// The old volumes that a failback writes, or has left half written.
+    pub bars: Table<VmId, VolumeBar>,
+    /// How many VMs of each peer have no replica and are not exempt. A peer below level 5 does not say.
+    pub unexempt: Table<Fqdn, u32>,
+    /// For each peer, the first rows of a large run that has not begun yet.
+    pub(super) beginning: Table<Fqdn, SiteRun>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -70,6 +89,14 @@ pub(super) enum SiteRow {
     Dates(Form<5>, VmId, Vec<(PointName, UnixMillis)>),
     Recovered(Form<5>, VmId, PromotionId),
     Rewinding(Form<5>, VmId, Box<Rewinding>),
+    Origin(Form<5>, VmId, Box<Origin>),
+    Options(Form<5>, VmId, FormerOptions),
+    Gone(Form<5>, VmId, UnixMillis),
+    Transient(Form<5>, VmId),
+    Unexempt(Form<5>, Fqdn, u32),
+    Beginning(Form<5>, Box<SiteRun>),
+    Stuck(Form<5>, VmId),
+    Bar(Form<5>, VmId, Box<VolumeBar>),
 }
 
 impl SiteState {
@@ -97,6 +124,14 @@ impl SiteState {
             .chain(self.dates.iter().map(|(vm, dates)| SiteRow::Dates(Form, *vm, dates.clone())))
             .chain(self.recovered.iter().map(|(vm, id)| SiteRow::Recovered(Form, *vm, *id)))
             .chain(self.rewinds.iter().map(|(vm, one)| SiteRow::Rewinding(Form, *vm, one.clone().into())))
+            .chain(self.origins.iter().map(|(vm, one)| SiteRow::Origin(Form, *vm, one.clone().into())))
+            .chain(self.options.iter().map(|(vm, one)| SiteRow::Options(Form, *vm, one.clone())))
+            .chain(self.gone.iter().map(|(vm, since)| SiteRow::Gone(Form, *vm, *since)))
+            .chain(self.transient.keys().map(|vm| SiteRow::Transient(Form, *vm)))
+            .chain(self.stuck.keys().map(|vm| SiteRow::Stuck(Form, *vm)))
+            .chain(self.bars.iter().map(|(vm, bar)| SiteRow::Bar(Form, *vm, bar.clone().into())))
+            .chain(self.unexempt.iter().map(|(peer, count)| SiteRow::Unexempt(Form, peer.clone(), *count)))
+            .chain(self.beginning.values().map(|run| SiteRow::Beginning(Form, run.clone().into())))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -114,6 +149,14 @@ impl SiteState {
             SiteRow::Dates(_, vm, dates) => self.dates.put(vm, dates),
             SiteRow::Recovered(_, vm, id) => self.recovered.put(vm, id),
             SiteRow::Rewinding(_, vm, one) => self.rewinds.put(vm, *one),
+            SiteRow::Origin(_, vm, one) => self.origins.put(vm, *one),
+            SiteRow::Options(_, vm, one) => self.options.put(vm, one),
+            SiteRow::Gone(_, vm, since) => self.gone.put(vm, since),
+            SiteRow::Transient(_, vm) => self.transient.put(vm, ()),
+            SiteRow::Stuck(_, vm) => self.stuck.put(vm, ()),
+            SiteRow::Bar(_, vm, bar) => self.bars.put(vm, *bar),
+            SiteRow::Unexempt(_, peer, count) => self.unexempt.put(peer, count),
+            SiteRow::Beginning(_, run) => self.beginning.put(run.peer.clone(), *run),
         }
     }
 
@@ -144,6 +187,10 @@ impl SiteState {
         self.dates.take(&vm);
         self.recovered.take(&vm);
         self.rewinds.take(&vm);
+        self.gone.take(&vm);
+        self.transient.take(&vm);
+        self.stuck.take(&vm);
+        self.bars.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -196,6 +243,21 @@ impl State {
             SiteChange::Dated(_, holder, datings) => datings.iter().for_each(|dating| self.date(*holder, dating)),
             SiteChange::History(_, vm, step) => return self.history(entry, *vm, step),
             SiteChange::GoBack(_, run, vm, progress, rewind) => self.go_back(entry, *run, *vm, progress, rewind)?,
+            SiteChange::BeginPart(_, part, before, all) => {
+                self.begin_part(entry, part, *before as usize, *all as usize)?;
+            }
+            SiteChange::Gone(_, site, vms) => self.record_gone(entry, site, vms),
+            SiteChange::Transient(_, vm, true) if self.primaries.contains(vm) => self.site.transient.put(*vm, ()),
+            SiteChange::Transient(_, vm, _) => _ = self.site.transient.take(vm),
+            SiteChange::Stuck(_, vm, true) if self.replicated(*vm).is_some() => self.site.stuck.put(*vm, ()),
+            SiteChange::Stuck(_, vm, _) => _ = self.site.stuck.take(vm),
+            SiteChange::Bar(_, by, vm, left_by, volumes) => self.bar_volumes((*by, *vm, *left_by), volumes)?,
+            SiteChange::Barred(_, member, vm, volumes, why) => self.answer_bar(*member, *vm, volumes, why.as_ref()),
+            SiteChange::Provenances(_, from, all) => all.iter().for_each(|said| self.learn_provenance(from, said)),
+            SiteChange::Unexempt(_, from, count) => {
+                self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
+                self.site.unexempt.put(from.clone(), *count);
+            }
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)

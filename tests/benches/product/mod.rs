@@ -35,7 +35,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
-const PARTS: [Part; 23] = [
+const PARTS: [Part; 24] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -57,6 +57,7 @@ const PARTS: [Part; 23] = [
     ("libvirt_backup", |_, table| table.extend(libvirt::backup::rows())),
     ("libvirt_thin", |_, table| table.extend(libvirt::sizes::thin())),
     ("libvirt_data", |_, table| table.extend(libvirt::sizes::full())),
+    ("libvirt_volumes", |_, table| table.extend(libvirt::volumes::rows())),
     ("libvirt_interval", |_, table| table.extend(libvirt::interval::rows())),
     ("libvirt_night", |_, table| table.extend(libvirt::night::rows())),
 ];

@@ -7,4 +7,9 @@ use std::io::Write;
 pub fn say_skipped(what: &str, needs: &str) {
     // One write, so that tests that run beside it do not come between. Nobody is left to tell where stderr is closed.
     drop(std::io::stderr().write_all(format!("\n*** SKIPPED {what}: {needs}\n").as_bytes()));
+    // `./test` counts these, because a test that is skipped passes.
+    if let Some(list) = std::env::var_os("LANDFALL_SKIPPED") {
+        let list = std::fs::File::options().append(true).create(true).open(list);
+        drop(list.and_then(|mut list| list.write_all(format!("{needs}\n").as_bytes())));
+    }
 }

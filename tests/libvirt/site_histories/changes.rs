@@ -51,10 +51,11 @@ impl History<'_> {
     /// Draws a change and makes it; false if it makes no sense now.
     pub(super) fn change(&mut self) -> bool {
         let side = self.below(2);
-        let kind = self.below(12);
+        let kind = self.below(14);
         match kind {
             0 => self.up() == [true; 2] && self.lose(side),
             1 | 2 => self.revive(side),
+            12 | 13 => self.forget_old_copy(side),
             3 => self.up()[side] && self.create(side, None, !self.one_in(4)),
             _ => {
                 let Some((vm, copy)) = self.one_of(self.undisturbed()) else { return false };
@@ -199,6 +200,24 @@ impl History<'_> {
         self.ledger.vms[vm].is_deleted = true;
         self.record(&format!("{name} is deleted"));
         true
+    }
+
+    /// Somebody undefines an old copy that is off. Its images stay, and from then on belong to no VM.
+    fn forget_old_copy(&mut self, side: usize) -> bool {
+        let is_it = |vm: &&Vm| {
+            let is_plain = vm.is_forked && vm.keeper != side && vm.excluded_at.is_none() && !vm.is_template;
+            is_plain && !vm.may_return && vm.running[side].is_none() && self.phases.of(side, &vm.name) == "branched"
+        };
+        let Some(name) = self.one_of(self.ledger.vms.iter().filter(is_it)).map(|vm| vm.name.clone()) else {
+            return false;
+        };
+        for host in self.world.hosts_of(side).filter(|_| !self.ledger.is_homecoming) {
+            if self.world.host(host).try_virsh(&["undefine", &uuid(&name), "--checkpoints-metadata"]).is_ok() {
+                self.record(&format!("the old copy of {name} is undefined"));
+                return true;
+            }
+        }
+        false
     }
 
     /// Gives a VM a second disk: `moved`, or a new one. That is the stand-in if its own is excluded.

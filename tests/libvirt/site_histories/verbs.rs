@@ -18,7 +18,7 @@ type Verb = (usize, &'static str, &'static str, &'static [&'static str]);
 const VERBS: [Verb; 24] = [
     (8, "receiving", "site failover THERE --yes", &["--before 3s", "--force", "--overcommit", "--except VM", "--skip-verify", "--no-wait"]),
     (5, "sending", "site failover HERE --yes", &["--overcommit", "--except VM", "--no-wait"]),
-    (9, "abroad", "site failback --yes", &["VM", "--start +6s", "--overcommit", "--no-wait"]),
+    (9, "abroad", "site failback --yes", &["VM", "--with VM", "--start +6s", "--overcommit", "--no-wait"]),
     (2, "receiving", "site drill", &["--keep", "--before 3s", "--except VM", "--skip-verify", "--no-wait"]),
     (4, "failed_over", "site cancel --yes", &["--wait"]),
     (1, "unprotected", "site protect --yes --recovery-points 6", &["--except VM", "WAIT"]),

@@ -1,34 +1,131 @@
 //! What a request asks: its body, its query and the names in its path, each refused with the field at fault.
 
+use std::str::FromStr;
+
 use axum::body::Body;
-use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
+use axum::extract::{FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use landfall_proto::id::{Fqdn, Revision};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
 use super::answer::Refused;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
+use crate::shapes::event::EventQuery;
+use crate::shapes::run::RunStart;
+use crate::shapes::{Caller, WaitSeconds};
 
-/// The JSON body of a command. No body at all is an empty object, so that a request of defaults needs none.
-pub(super) struct Ask<T>(pub(super) T);
+/// A request, with one method for each place that an operation's argument can come from.
+pub(super) struct Asked {
+    head: Parts,
+    body: Body,
+}
 
-/// The JSON body of a VM service's report, which may be larger.
-pub(super) struct Report<T>(pub(super) T);
-
-impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Ask<T> {
-    type Rejection = Refused;
-    async fn from_request(request: Request, _: &S) -> Result<Self, Refused> {
-        body(request.into_body(), BODY_MAX).await.map(Self)
+impl From<Request> for Asked {
+    fn from(request: Request) -> Self {
+        let (head, body) = request.into_parts();
+        Self { head, body }
     }
 }
 
-impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Report<T> {
-    type Rejection = Refused;
-    async fn from_request(request: Request, _: &S) -> Result<Self, Refused> {
-        body(request.into_body(), REPORT_MAX).await.map(Self)
+impl Asked {
+    /// The name in a route such as `/v1/vms/{vm}`, percent-decoded.
+    pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, Refused> {
+        let Path(name) = Path::<String>::from_request_parts(&mut self.head, &()).await.map_err(|rejection| {
+            Refusal::new(Class::Usage, "invalid_path", rejection.body_text())
+                .remedy("write the name in UTF-8 with percent-encoding")
+        })?;
+        Ok(name.parse()?)
+    }
+
+    /// The parameters.
+    pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, Refused> {
+        let mut parameters = Parameters::of(&self.head.uri)?;
+        let read = T::take(&mut parameters)?;
+        let known: Vec<&str> = T::PARAMETERS.iter().map(|parameter| parameter.name).collect();
+        parameters.end(&format!("this route accepts {}", known.join(" and ")))?;
+        Ok(read)
+    }
+
+    /// Who has opened the connection.
+    pub(super) async fn caller(&mut self) -> Result<Caller, Refused> {
+        let unknown = || Refusal::new(Class::Failed, "internal", "the caller of this request is not known").into();
+        self.head.extensions.get().copied().ok_or_else(unknown)
+    }
+
+    /// The JSON of a command. No body at all is an empty object, so that a request of defaults needs none.
+    pub(super) async fn body<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
+        body(std::mem::take(&mut self.body), BODY_MAX).await
+    }
+
+    /// The JSON of a VM service's report, which may be larger.
+    pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
+        body(std::mem::take(&mut self.body), REPORT_MAX).await
+    }
+
+    /// A body with the fields of two shapes. They are read apart, because serde's `flatten` lets unknown fields pass.
+    pub(super) async fn joined(&mut self) -> Result<RunStart, Refused> {
+        #[derive(Default, serde::Deserialize)]
+        #[serde(default)]
+        struct Further {
+            overcommit: bool,
+            to: Option<Fqdn>,
+            with: Vec<String>,
+        }
+        let mut fields: Map<String, Value> = self.body().await?;
+        let further = ["overcommit", "to", "with"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
+        let Further { overcommit, to, with } = parse(Value::Object(further).to_string().as_bytes())?;
+        Ok(RunStart { request: parse(Value::Object(fields).to_string().as_bytes())?, overcommit, to, with })
+    }
+}
+
+/// A parameter of a route.
+#[cfg_attr(not(feature = "schema"), allow(dead_code, reason = "only the description reads its kind and meaning"))]
+pub(crate) struct Parameter {
+    pub(crate) name: &'static str,
+    /// Its type in a JSON schema.
+    pub(crate) kind: &'static str,
+    pub(crate) meaning: &'static str,
+}
+
+/// An argument that is made of parameters.
+pub(crate) trait FromQuery: Sized {
+    const PARAMETERS: &[Parameter];
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal>;
+}
+
+impl FromQuery for Option<WaitSeconds> {
+    const PARAMETERS: &[Parameter] =
+        &[Parameter { name: "wait_seconds", kind: "integer", meaning: "How long to wait at most: 1 to 604800." }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        parameters.number("wait_seconds")?.map(WaitSeconds::try_from).transpose()
+    }
+}
+
+impl FromQuery for Option<Revision> {
+    const PARAMETERS: &[Parameter] =
+        &[Parameter { name: "from", kind: "integer", meaning: "The revision that the reader has." }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        Ok(parameters.number("from")?.map(Revision::from_number))
+    }
+}
+
+impl FromQuery for EventQuery {
+    const PARAMETERS: &[Parameter] = &[
+        Parameter { name: "recent", kind: "integer", meaning: "How many past events come first: 0 to 1000, or 20." },
+        Parameter { name: "follow", kind: "boolean", meaning: "With false, the stream ends after them." },
+    ];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        // A number that is too large for the query is also too large for the journal, which says so.
+        let recent = parameters.number("recent")?.map(|recent| u32::try_from(recent).unwrap_or(u32::MAX));
+        Self::new(recent, parameters.flag("follow")?.unwrap_or(true))
     }
 }
 
@@ -59,7 +156,7 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused>
 }
 
 /// Reads `text` as JSON of `T`, all of it.
-pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     let shape = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
         let (path, fault) = (error.path().to_string(), error.into_inner());
@@ -77,27 +174,12 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
     Ok(shape)
 }
 
-/// The name in a route such as `/v1/vms/{vm}`, percent-decoded.
-pub(super) struct Named(pub(super) String);
-
-impl<S: Send + Sync> FromRequestParts<S> for Named {
-    type Rejection = Refused;
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refused> {
-        let name = Path::<String>::from_request_parts(parts, state).await;
-        name.map(|Path(name)| Self(name)).map_err(|rejection| {
-            Refusal::new(Class::Usage, "invalid_path", rejection.body_text())
-                .remedy("write the name in UTF-8 with percent-encoding")
-                .into()
-        })
-    }
-}
-
 /// The parameters of a request, taken out one by one; what is left over is refused.
-pub(super) struct Parameters(Vec<(String, String)>);
+pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
     /// The parameters of `uri`.
-    pub(super) fn of(uri: &Uri) -> Result<Self, Refusal> {
+    fn of(uri: &Uri) -> Result<Self, Refusal> {
         let query = Query::<Vec<(String, String)>>::try_from_uri(uri);
         query
             .map(|Query(pairs)| Self(pairs))
@@ -105,11 +187,7 @@ impl Parameters {
     }
 
     /// Takes out parameter `name` and reads it by `read`. Refused where it is given twice.
-    pub(super) fn take<T>(
-        &mut self,
-        name: &str,
-        read: impl FnOnce(&str) -> Result<T, Refusal>,
-    ) -> Result<Option<T>, Refusal> {
+    fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, Refusal>) -> Result<Option<T>, Refusal> {
         let mut found = self.0.extract_if(.., |(key, _)| key == name).map(|(_, value)| value).collect::<Vec<_>>();
         match (found.pop(), found.is_empty()) {
             (None, _) => Ok(None),
@@ -119,17 +197,17 @@ impl Parameters {
     }
 
     /// Takes out an integer.
-    pub(super) fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
+    fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "give a whole number, 0 or more")))
     }
 
     /// Takes out `true` or `false`.
-    pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
+    fn flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "give true or false")))
     }
 
     /// Refuses what nobody took out; `known` names what could have been given.
-    pub(super) fn end(self, known: &str) -> Result<(), Refusal> {
+    fn end(self, known: &str) -> Result<(), Refusal> {
         match self.0.first() {
             None => Ok(()),
             Some((key, _)) => {

@@ -15,7 +15,7 @@
 
 mod accepting;
 pub(crate) mod answer;
-mod ask;
+pub(crate) mod ask;
 mod feed;
 mod limits;
 mod routes;

@@ -13,6 +13,7 @@ use crate::shapes::vm::NamedVm;
 /// The primary is its key: adding one that exists replaces it, and withdraws its trust; its limits stay. New replicas are stored at
 /// `storage`; replicas that exist stay where they are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Authorization {
     /// The primary's CAP or FQDN, or `*` as the whole first label.
@@ -25,6 +26,7 @@ pub struct Authorization {
 
 /// A row of `authorization list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AuthorizationStatus {
     /// The entry.
     #[serde(flatten)]
@@ -49,6 +51,7 @@ impl From<Authorization> for AuthorizationStatus {
 
 /// `authorization add` with trust or limits. What it does not name stays as the primary has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AuthorizationChange {
     /// Whether the primary is trusted.
@@ -93,6 +96,7 @@ impl From<Authorization> for AuthorizationEntry {
 
 /// The answer of `authorization remove`, and of its dry run: what would be so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AuthorizationRemoved {
     /// The entry that is gone.
     pub primary: PrimaryPattern,

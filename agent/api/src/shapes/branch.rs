@@ -10,6 +10,7 @@ use super::{Utc, WaitSeconds};
 
 /// A kept branch, as `failover status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct BranchStatus {
     /// Its identity, 32 hex digits.
@@ -34,6 +35,7 @@ impl BranchStatus {
 
 /// `point export --branch`: writes each disk of a branch as one raw image into a folder of the node that keeps it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BranchExport {
     /// The branch, 32 hex digits.
@@ -47,6 +49,7 @@ pub struct BranchExport {
 
 /// Its answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BranchExported {
     /// The branch.
     pub branch: String,

@@ -10,6 +10,7 @@ use crate::shapes::cap_address::CapAddressStatus;
 
 /// `broker status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BrokerStatus {
     /// The name of the client access point.
     pub cap: Fqdn,
@@ -27,6 +28,7 @@ pub struct BrokerStatus {
 
 /// `broker move`: gives the CAP to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BrokerMove {
     /// The new owner.
@@ -35,6 +37,7 @@ pub struct BrokerMove {
 
 /// The answer of `broker move`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BrokerMoved {
     /// The name of the client access point.
     pub cap: Fqdn,

@@ -8,6 +8,7 @@ use crate::shapes::{Utc, WaitSeconds};
 
 /// `cluster rotate-ca`: has a new CA take the present one's place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRotateCa {
     /// Only say what would be done, and what stands in the way.
@@ -23,6 +24,7 @@ pub struct ClusterRotateCa {
 
 /// The answer of `cluster rotate-ca`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterRotation {
     /// The cluster.
     pub cluster: ClusterName,
@@ -38,6 +40,7 @@ pub struct ClusterRotation {
 
 /// The cluster's CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CaStatus {
     /// The fingerprint of the one that counts; while it is rotated, of the old one.
     pub present: KeyHex,
@@ -47,6 +50,7 @@ pub struct CaStatus {
 
 /// A new CA that is taking the old one's place: both count.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CaRotation {
     /// The fingerprint of the new CA.
     pub next: KeyHex,

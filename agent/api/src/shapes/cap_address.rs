@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The CAP's own address, as the asked agent knows of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CapAddressStatus {
     /// The addresses with their masks, one of each family at most.
     pub addresses: Vec<HostAddress>,

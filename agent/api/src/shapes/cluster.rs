@@ -16,6 +16,7 @@ use crate::shapes::node::{MemberRole, NodeState};
 
 /// `cluster init`: founds a cluster with this agent as its only member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterInit {
     /// The cluster's display name.
@@ -33,6 +34,7 @@ pub struct ClusterInit {
 
 /// `cluster join`: makes this agent a member of an existing cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
     /// What `token create` printed there.
@@ -47,6 +49,7 @@ impl std::fmt::Debug for ClusterJoin {
 
 /// `cluster leave`: takes the asked agent's node out of its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterLeave {
     /// Leave even where the cluster loses its quorum, or the only copy of something.
@@ -59,6 +62,7 @@ pub struct ClusterLeave {
 
 /// The answer of `cluster leave`: the agent belongs to no cluster now, and waits for init or join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterLeft {
     /// The node.
     pub node: NodeName,
@@ -72,6 +76,7 @@ pub struct ClusterLeft {
 
 /// `cluster recover`: starts the cluster's next incarnation with the node of the requested agent alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRecover {
     /// The operator is sure that the others are gone for good, and knows what is given up.
@@ -84,6 +89,7 @@ pub struct ClusterRecover {
 
 /// The answer of `cluster recover`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterRecovered {
     /// The node.
     pub node: NodeName,
@@ -105,6 +111,7 @@ pub struct ClusterRecovered {
 
 /// `cluster status`: the cluster as the asked agent sees it. Also the answer of `cluster init` and `cluster join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     /// The cluster's display name.
     pub cluster: ClusterName,
@@ -139,6 +146,7 @@ pub struct ClusterStatus {
 
 /// One member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberStatus {
     /// Its name.
     pub node: NodeName,

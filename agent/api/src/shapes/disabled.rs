@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A VM whose replication has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmDisabled {
     /// Its identity.
     pub uuid: VmId,

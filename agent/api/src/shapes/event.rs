@@ -10,6 +10,7 @@ use crate::shapes::Utc;
 
 /// How bad it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Good to know.
@@ -22,6 +23,7 @@ pub enum Severity {
 
 /// One event of `event tail`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
     /// Its number since the start of the agent; a gap means that the reader was too slow for the events in between.
     pub id: u64,
@@ -42,7 +44,7 @@ pub struct Event {
 }
 
 /// What `event tail` asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct EventQuery {
     /// How many past events to begin with.
     pub recent: u32,

@@ -11,6 +11,7 @@ use crate::shapes::{Utc, WaitSeconds};
 
 /// What is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverAction {
     /// Runs a copy from a point beside the replication that goes on; at the replica's cluster.
@@ -35,6 +36,7 @@ pub enum FailoverAction {
 
 /// `failover`: one of its verbs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FailoverRequest {
     /// The verb.
@@ -88,6 +90,7 @@ impl From<FailoverAction> for FailoverRequest {
 
 /// Which failover it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverWord {
     /// A copy beside the replication.
@@ -100,6 +103,7 @@ pub enum FailoverWord {
 
 /// `failover status`: how far a failover is, as the asked cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverStatus {
     /// The VM.
     pub uuid: VmId,
@@ -157,6 +161,7 @@ pub struct FailoverStatus {
 
 /// A branch of a VM at the other cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverBranch {
     /// Its promotion, 32 hex digits.
     pub promotion: String,
@@ -172,6 +177,7 @@ pub struct FailoverBranch {
 
 /// The answer to `dry_run`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverPlan {
     /// The VM.
     pub uuid: VmId,
@@ -206,6 +212,7 @@ pub struct FailoverPlan {
 
 /// The answer to a failover verb.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub enum FailoverAnswer {
     /// To `dry_run`.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A failure as the API answers it and the command line prints it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Failure {
     /// What was refused or failed.
     pub error: ErrorBody,
@@ -12,6 +13,7 @@ pub struct Failure {
 
 /// What was refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ErrorBody {
     /// The class, which decides the exit code and the HTTP status.
     pub class: Class,

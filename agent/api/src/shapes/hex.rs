@@ -10,6 +10,7 @@ macro_rules! hashes {
     ($($(#[$doc:meta])* $name:ident, $inner:ident, $field:literal;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[serde(try_from = "String", into = "String")]
         pub struct $name(pub $inner);
 

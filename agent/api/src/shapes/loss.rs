@@ -8,6 +8,7 @@ use crate::shapes::Utc;
 /// The loss if a silent site died when it fell silent. If only the line is down, the VM goes on writing, and the loss is
 /// the age of the recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LossIfDied {
     /// When the site fell silent.
     pub at: Utc,

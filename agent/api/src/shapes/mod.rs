@@ -6,6 +6,7 @@
 //! Requests refuse fields they do not know. Nothing here decides or does anything: an agent implements
 //! [`Operations`], [`server`](crate::server) serves it, the command line asks it.
 
+pub mod adoption;
 pub mod authorization;
 pub mod branch;
 pub mod broker;
@@ -27,6 +28,7 @@ pub mod operations;
 pub mod peer;
 pub mod places;
 pub mod point;
+pub mod readiness;
 pub mod reading;
 pub mod recovery_points;
 pub mod run;
@@ -36,6 +38,7 @@ pub mod settings;
 pub mod site;
 pub mod statistics;
 pub mod storage;
+pub(crate) mod table;
 pub mod token;
 pub mod utc;
 pub mod vm;

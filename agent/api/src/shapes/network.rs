@@ -10,6 +10,7 @@ use crate::shapes::vm::VmRole;
 
 /// `network set`. Families that are not named stay as they are; one that is, is replaced as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSet {
     /// The adapter, by name or hardware address.
@@ -27,6 +28,7 @@ pub struct NetworkSet {
 
 /// `network clear`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkClear {
     /// The adapter, by name or hardware address.
@@ -38,6 +40,7 @@ pub struct NetworkClear {
 
 /// `network map add`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapAdd {
     /// The peer's CAP; the only peer where there is one.
@@ -51,6 +54,7 @@ pub struct NetworkMapAdd {
 
 /// `network map remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapRemove {
     /// The peer's CAP; the only one that has such a rule where none is given.
@@ -65,6 +69,7 @@ pub type NetworkMapRule = NetworkRule;
 
 /// Why an adapter would have an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum AddressSource {
     /// It was set here for this adapter.
@@ -81,6 +86,7 @@ pub enum AddressSource {
 
 /// What an adapter would have in one family.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FamilyPreview {
     /// Where that comes from.
     pub source: AddressSource,
@@ -96,6 +102,7 @@ pub struct FamilyPreview {
 
 /// One adapter of `network show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AdapterNetwork {
     /// Its name.
     pub adapter: String,
@@ -115,6 +122,7 @@ pub struct AdapterNetwork {
 
 /// `network show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkStatus {
     /// The VM.
     pub uuid: VmId,

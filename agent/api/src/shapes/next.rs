@@ -7,6 +7,7 @@ use crate::shapes::failover::FailoverAction;
 
 /// Where a VM is, as the asked cluster knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// It is not replicated.
@@ -40,6 +41,7 @@ pub enum Phase {
 
 /// Who has to act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Need {
     /// A person: the VM may be down, or it has no replica.
@@ -53,6 +55,7 @@ pub enum Need {
 
 /// What an operator can do with a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     /// `vm enable`.
@@ -100,6 +103,7 @@ impl Action {
 
 /// What comes next for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NextStep {
     /// Who has to act.
     pub need: Need,

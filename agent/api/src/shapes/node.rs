@@ -12,6 +12,7 @@ use crate::shapes::vm::NamedVm;
 
 /// What a member is to the cluster's consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
     /// It votes and may own the CAP.
@@ -24,6 +25,7 @@ pub enum MemberRole {
 
 /// Whether a node answers. A hint from gossip; `drained` is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
     /// It answers.
@@ -38,6 +40,7 @@ pub enum NodeState {
 
 /// What a node's VM service is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmServiceState {
     /// It works.
@@ -52,6 +55,7 @@ pub enum VmServiceState {
 
 /// A row of `node list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
     /// Its name.
     pub node: NodeName,
@@ -77,6 +81,7 @@ pub struct NodeStatus {
 
 /// Why a node that comes and goes is left alone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeQuarantine {
     /// The reason.
     pub reason: String,
@@ -86,6 +91,7 @@ pub struct NodeQuarantine {
 
 /// `node show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeDetail {
     /// What `node list` shows.
     #[serde(flatten)]
@@ -108,6 +114,7 @@ pub struct NodeDetail {
 
 /// Room at one storage location of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageRoom {
     /// Its name.
     pub name: StorageName,
@@ -121,6 +128,7 @@ pub struct StorageRoom {
 
 /// The answer of `node drain` and `node restore`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeDrained {
     /// The node.
     pub node: NodeName,
@@ -143,6 +151,7 @@ pub struct NodeDrained {
 
 /// A replica that a drained node still has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RemainingReplica {
     /// The VM.
     pub uuid: VmId,
@@ -157,6 +166,7 @@ pub struct RemainingReplica {
 
 /// The answer of `node remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeRemoved {
     /// The removed node.
     pub node: NodeName,

@@ -6,6 +6,7 @@ use crate::shapes::doctor::{Finding, Level};
 
 /// Asks whether a notice is due.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NoticePoll {
     /// Whether the caller has a hook program. With neither that nor `notify_mail` nothing is checked.
@@ -18,6 +19,7 @@ pub struct NoticePoll {
 
 /// The answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NoticeDue {
     /// What is to be delivered now.
     pub notice: Option<Notice>,
@@ -29,6 +31,7 @@ pub struct NoticeDue {
 
 /// One message to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Notice {
     /// That of the worst finding; `ok` if all is over.
     pub level: Level,

@@ -11,6 +11,7 @@ use crate::shapes::{Utc, WaitSeconds};
 
 /// `peer invite`: makes a pairing code.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerInvite {
     /// For how long the code admits a peer; [`crate::shapes::token::TTL_DEFAULT_SECONDS`] where none is given.
@@ -20,6 +21,7 @@ pub struct PeerInvite {
 
 /// The answer of `peer invite`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerInvited {
     /// The code, for `peer accept` at the other cluster. It is a secret.
     pub code: String,
@@ -29,6 +31,7 @@ pub struct PeerInvited {
 
 /// `peer accept`: pairs with the cluster that made the code.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerAccept {
     /// What `peer invite` printed there.
@@ -46,6 +49,7 @@ impl std::fmt::Debug for PeerAccept {
 
 /// A row of `peer list`, and the answer of `peer accept`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerStatus {
     /// Its client access point: what it is known by.
     pub cap: Fqdn,
@@ -71,6 +75,7 @@ pub struct PeerStatus {
 
 /// A member of a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerMember {
     /// Its name.
     pub node: NodeName,
@@ -91,6 +96,7 @@ pub struct PeerMember {
 
 /// The answer of `peer remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerRemoved {
     /// The peer that is forgotten.
     pub cap: Fqdn,

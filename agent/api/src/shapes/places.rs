@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// A file or folder on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodePath {
     /// The node.
     pub node: NodeName,
@@ -17,6 +18,7 @@ pub struct NodePath {
 
 /// A node whose files are not in an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SilentNode {
     /// The node.
     pub node: NodeName,

@@ -12,6 +12,7 @@ use crate::shapes::{Utc, WaitSeconds};
 
 /// `point remove`: removes points from every node of this site, also kept ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PointRemove {
     /// The points, by their numbers.
@@ -24,6 +25,7 @@ pub struct PointRemove {
 
 /// Its answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointsRemoved {
     /// The VM.
     pub uuid: VmId,
@@ -39,6 +41,7 @@ pub struct PointsRemoved {
 
 /// A row of `point list`, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointStatus {
     /// Its sequence number: what orders points, and what `--point` takes.
     pub point: u64,
@@ -89,6 +92,7 @@ impl From<Point> for PointStatus {
 
 /// `point diff`: which bytes differ between two points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointDiff {
     /// One point.
@@ -109,6 +113,7 @@ fn ranges_listed() -> u32 {
 
 /// The answer of `point diff`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointDifference {
     /// The VM.
     pub uuid: VmId,
@@ -122,6 +127,7 @@ pub struct PointDifference {
 
 /// What differs of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskDifference {
     /// The disk.
     pub target: DiskTarget,
@@ -139,6 +145,7 @@ pub struct DiskDifference {
 
 /// Bytes of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ByteRange {
     /// Where they begin.
     pub offset: u64,
@@ -148,6 +155,7 @@ pub struct ByteRange {
 
 /// `point export`: writes each disk of a point as one raw image into a folder of the node that receives the replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointExport {
     /// The point; the newest where none is given.
@@ -162,6 +170,7 @@ pub struct PointExport {
 
 /// The answer of `point export`: every byte is on disk and agrees with the root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointExported {
     /// The VM.
     pub uuid: VmId,
@@ -178,6 +187,7 @@ pub struct PointExported {
 
 /// `point verify`: reads a point back on every node that has it, and compares it with its hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointVerify {
     /// The point; the newest where none is given.
@@ -190,6 +200,7 @@ pub struct PointVerify {
 
 /// The answer of `point verify`. A damaged point is a failure with the code `damaged` that names node, disk and bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointProof {
     /// The VM.
     pub uuid: VmId,
@@ -211,6 +222,7 @@ pub struct PointProof {
 
 /// A point on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CopyProof {
     /// The node.
     pub node: NodeName,
@@ -226,6 +238,7 @@ pub struct CopyProof {
 
 /// One exported disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ExportedFile {
     /// The disk.
     pub target: DiskTarget,

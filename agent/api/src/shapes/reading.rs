@@ -9,6 +9,7 @@ use crate::shapes::utc::Utc;
 
 /// How a VM is read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Reading {
     /// Each disk in the last cycle.
     pub disks: Vec<DiskReading>,
@@ -20,6 +21,7 @@ pub struct Reading {
 
 /// One request to a guest to freeze its file systems.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FreezeStatus {
     /// When, by the sender's clock.
     pub at: Utc,
@@ -39,6 +41,7 @@ impl From<ReadingFigures> for Reading {
 
 /// A comparison of both sides.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Comparison {
     /// Why: `asked`, `new_sender`, `sent_elsewhere`, `unfinished`, `doubted`, `reshaped`, `new_home`,
     /// `index_lost` or `diverged`.

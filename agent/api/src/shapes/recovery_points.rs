@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Older points to keep beside the newest, 0 to 24 (Hyper-V: RecoveryHistory).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "u64", into = "u64")]
 pub struct RecoveryPoints(u8);
 

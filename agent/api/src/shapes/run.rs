@@ -27,6 +27,7 @@ impl FromStr for RunSelector {
 
 /// `site failover`, `site failback` and `site drill`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RunRequest {
     /// `failover`, `failback` or `drill`. It must be given.
@@ -59,23 +60,31 @@ pub struct RunRequest {
 
 /// A [`RunRequest`] with further options. Its JSON is one object with the fields of both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunStart {
     /// What is asked.
     #[serde(flatten)]
     pub request: RunRequest,
     /// Starts VMs although memory is short. Unlike `force`, it lets none run twice.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overcommit: bool,
+    /// For a failback: the paired site that becomes the VMs' home.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<Fqdn>,
+    /// For a failback: VMs of this site that go along, by name or UUID.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<String>,
 }
 
 impl From<RunRequest> for RunStart {
     fn from(request: RunRequest) -> Self {
-        Self { request, overcommit: false }
+        Self { request, ..Self::default() }
     }
 }
 
 /// `site cancel`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RunCancel {
     /// Only says which run that is, and what would be lost.
@@ -88,15 +97,16 @@ pub struct RunCancel {
 
 /// How a run stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunState {
     /// It has not begun: this is a dry run.
     Planned,
     /// It is under way, or is being taken back.
     Running,
-    /// No VM has failed.
+    /// No VM has failed. In a drill, one at least has booted.
     Succeeded,
-    /// A VM has failed, or the run was given up.
+    /// A VM has failed, the run was given up, or a drill has proven nothing.
     Failed,
     /// An operator has taken it back.
     Cancelled,
@@ -104,6 +114,7 @@ pub enum RunState {
 
 /// A run, or this site's half of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunStatus {
     /// Its number at this site; null for a dry run.
     pub id: Option<u64>,
@@ -147,6 +158,7 @@ pub struct RunStatus {
 
 /// What a run has found of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunResult {
     /// Nothing yet.
@@ -167,6 +179,7 @@ pub enum RunResult {
 
 /// One VM of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunVmStatus {
     /// Its identity.
     pub uuid: VmId,
@@ -216,6 +229,7 @@ pub struct RunVmStatus {
 
 /// What another site's VMs take of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeMemory {
     /// The node.
     pub node: NodeName,
@@ -227,6 +241,7 @@ pub struct NodeMemory {
 
 /// `site report`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunReport {
     /// The run.
     pub id: u64,

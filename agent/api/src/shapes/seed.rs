@@ -10,6 +10,7 @@ use crate::shapes::{Utc, WaitSeconds};
 
 /// Which way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SeedAction {
     /// Writes one, at the primary's cluster.
@@ -20,6 +21,7 @@ pub enum SeedAction {
 
 /// `vm seed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SeedRequest {
     /// Which way.
@@ -34,6 +36,7 @@ pub struct SeedRequest {
 
 /// The answer to `vm seed`: every byte is on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Seeded {
     /// The VM.
     pub uuid: VmId,

@@ -8,7 +8,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 /// How a request names a VM: by UUID, or by its name where no other VM has the same.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct VmSelector(String);
 
 /// The code of the refusal of a name that several VMs have.

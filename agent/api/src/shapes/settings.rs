@@ -15,6 +15,7 @@ pub use landfall_vm::service::SettingsView;
 
 /// `settings show`: every setting, defaults included. Also the answer of `settings set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Settings {
     /// The revision.
     pub revision: Revision,
@@ -24,10 +25,12 @@ pub struct Settings {
 
 /// `settings set`: changes settings, all or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SettingsSet {
     /// New values by key, as text; null returns a setting to its default. In JSON a switch or number may be one.
     #[serde(deserialize_with = "texts")]
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Value>"))]
     pub settings: BTreeMap<String, Option<String>>,
     /// The revision that the caller saw; refused where settings have changed since.
     #[serde(default)]
@@ -53,6 +56,7 @@ fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<S
 
 /// One setting that changed, as text; null where it had or has neither value nor default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingChange {
     /// The setting.
     pub key: String,
@@ -64,6 +68,7 @@ pub struct SettingChange {
 
 /// One revision of `settings history`, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsRevision {
     /// The revision.
     pub revision: Revision,
@@ -91,6 +96,7 @@ impl SettingsRevision {
 /// `settings` event. Where its revision is too old or of another incarnation, or it reads too slowly, it gets `resync`
 /// followed by `settings`, and goes on from there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum SettingsEvent {
     /// One setting changed.

@@ -8,64 +8,40 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
 use landfall_proto::model::Frequency;
 use serde::{Deserialize, Serialize};
 
+use super::adoption::{SiteAdopt, SiteAdopted};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::failure::ErrorBody;
 use super::next::Need;
+use super::operations::not_supported;
 use super::point::{PointRemove, PointsRemoved};
+use super::readiness::SiteOverview;
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
+use super::table::site_operations;
 use super::vm::{RecoveryPoints, VmSelector};
 use super::{Caller, Utc};
 
-/// What an agent can do for a whole site. [`Operations::site`](super::Operations::site) leads here.
-#[async_trait]
-pub trait SiteOperations: Send + Sync {
-    /// Protection, readiness and the latest run, for each peer.
-    async fn site_status(&self) -> Result<SiteStatus, Refusal>;
-    /// Replicates every VM, also new ones.
-    async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal>;
-    /// Ends that rule. What is replicated stays so.
-    async fn site_unprotect(&self) -> Result<SiteStatus, Refusal>;
-    /// Begins a run, or finds the same one under way. Refused while one with other options is.
-    async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
-    /// The same with the options that [`RunRequest`] lacks.
-    async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
-        if start.overcommit {
-            return Err(Refusal::invalid("overcommit", "true", "leave it out: this agent does not know it"));
+macro_rules! declare {
+    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+        /// What an agent can do for a whole site. [`Operations::site`](super::Operations::site) leads here.
+        #[async_trait]
+        #[allow(unused_variables, reason = "a default does not read its arguments")]
+        pub trait SiteOperations: Send + Sync {
+            $($(#[doc = $doc])* async fn $name(&$this, $($argument: $shape),*) -> Result<$answer, Refusal> $default)*
+
+            /// [`Self::site_overview`] without the verdicts.
+            async fn site_status(&self) -> Result<SiteStatus, Refusal>;
+            /// [`Self::run_start`] without its further options.
+            async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
         }
-        self.run_begin(start.request, caller).await
-    }
-    /// How far a run is.
-    async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
-    /// Takes a run back.
-    async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal>;
-    /// The report of a run that has its result.
-    async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal>;
-    /// Sets when a VM starts in a run, and what shows that it is ready.
-    async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal>;
-    /// Whether the guest of a VM's test failover answers.
-    async fn vm_guest(&self, vm: VmSelector) -> Result<GuestStatus, Refusal>;
-    /// The last picture of a VM's screen from a run.
-    async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal>;
-    /// A VM's replication during the last day, oldest first.
-    async fn vm_history(&self, vm: VmSelector) -> Result<Vec<HistorySample>, Refusal>;
-    /// Lists or copies a file of a guest out of a recovery point.
-    async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal>;
-    /// Writes the disks of a branch as raw images.
-    async fn branch_export(&self, _vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
-        Err(Refusal::not_found("branch", &request.branch))
-    }
-    /// Removes recovery points.
-    async fn point_remove(&self, vm: VmSelector, _request: PointRemove) -> Result<PointsRemoved, Refusal> {
-        Err(Refusal::not_found("vm", &vm.to_string()))
-    }
-    /// The branches of a VM that the nodes of this site keep.
-    async fn vm_branches(&self, _vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
-        Ok(Vec::new())
-    }
+    };
 }
+
+site_operations!(declare);
 
 /// `site status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteStatus {
     /// The rule that every VM is replicated; null if there is none.
     pub protection: Option<SiteRule>,
@@ -79,6 +55,7 @@ pub struct SiteStatus {
 
 /// How `site protect` replicates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteRule {
     /// The other site.
     pub to: Fqdn,
@@ -90,6 +67,7 @@ pub struct SiteRule {
 
 /// A VM without a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UnprotectedVm {
     /// Its identity.
     pub uuid: VmId,
@@ -105,6 +83,7 @@ pub struct UnprotectedVm {
 
 /// This site and another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SitePeer {
     /// Its name.
     pub cluster: ClusterName,
@@ -136,6 +115,7 @@ pub struct SitePeer {
 
 /// What comes next for a whole site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteStep {
     /// Who has to act.
     pub need: Need,
@@ -147,6 +127,7 @@ pub struct SiteStep {
 
 /// A verb of `site`, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SiteAction {
     /// `site failover`.
@@ -166,6 +147,7 @@ pub enum SiteAction {
 
 /// `site protect`. What is not given stays as the rule has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SiteProtect {
     /// The other site; by default the only peer.
@@ -182,6 +164,7 @@ pub struct SiteProtect {
 
 /// The answer of `site protect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteProtected {
     /// The rule.
     pub protection: SiteRule,
@@ -197,6 +180,7 @@ pub struct SiteProtected {
 
 /// `vm set --order --port`. What is not given stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct BootSet {
     /// 1 starts first, 9 last.
@@ -207,6 +191,7 @@ pub struct BootSet {
 
 /// A VM in the plan of its site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmBoot {
     /// Its identity.
     pub uuid: VmId,
@@ -220,6 +205,7 @@ pub struct VmBoot {
 
 /// Whether the guest of a test failover has booted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestStatus {
     /// Whether the VM has a channel for a guest agent.
     pub has_agent: bool,
@@ -231,6 +217,7 @@ pub struct GuestStatus {
 
 /// A picture of a VM's screen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Screenshot {
     /// The run in which it was taken.
     pub run: u64,
@@ -242,6 +229,7 @@ pub struct Screenshot {
 
 /// Ten minutes of a VM's replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HistorySample {
     /// When they began.
     pub at: Utc,
@@ -253,6 +241,7 @@ pub struct HistorySample {
 
 /// `point files`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointFiles {
     /// The path in the guest.
@@ -270,6 +259,7 @@ pub struct PointFiles {
 
 /// The answer of `point files`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestFiles {
     /// The point.
     pub point: u64,

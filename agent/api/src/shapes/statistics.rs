@@ -7,6 +7,7 @@ use crate::shapes::Utc;
 
 /// What was counted in a monitoring window (Hyper-V's replication statistics). The first copy is no cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicationStatistics {
     /// Since when, by the sender's clock: the window's start, or when counting began within it.
     pub since: Utc,
@@ -52,6 +53,7 @@ impl From<Statistics> for ReplicationStatistics {
 
 /// What a sender has counted since it began on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SenderTotals {
     /// Intervals in which no cycle could begin.
     pub missed_cycles: u64,

@@ -10,6 +10,7 @@ use crate::shapes::places::SilentNode;
 
 /// How the files of a replica stand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum StoredState {
     /// Somebody needs them.
@@ -22,6 +23,7 @@ pub enum StoredState {
 
 /// A row of `storage list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StoredReplica {
     /// The node that has the files.
     pub node: NodeName,
@@ -45,6 +47,7 @@ pub struct StoredReplica {
 
 /// `storage list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageList {
     /// The replicas with files on the nodes of the cluster, the largest first.
     pub replicas: Vec<StoredReplica>,
@@ -57,6 +60,7 @@ pub struct StorageList {
 
 /// The answer of `storage remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageRemoved {
     /// The node.
     pub node: NodeName,

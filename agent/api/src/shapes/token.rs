@@ -27,6 +27,7 @@ pub fn ttl(seconds: Option<u64>) -> Result<u64, Refusal> {
 
 /// The public part of a token or code: 16 hex digits, since not every JSON reader has 64-bit integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId(pub u64);
 
@@ -63,6 +64,7 @@ impl From<TokenId> for String {
 
 /// `token create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
     /// Whether it admits a witness.
@@ -78,6 +80,7 @@ pub struct TokenCreate {
 
 /// The answer of `token create`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenCreated {
     /// The token, for `cluster join`. It is a secret, and cannot be shown again.
     pub token: String,
@@ -89,6 +92,7 @@ pub struct TokenCreated {
 
 /// What a token or code admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum TokenKind {
     /// A node, into this cluster.
@@ -103,6 +107,7 @@ pub enum TokenKind {
 
 /// A row of `token list`: tokens and codes that have not expired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenStatus {
     /// Its public part.
     pub id: TokenId,
@@ -118,6 +123,7 @@ pub struct TokenStatus {
 
 /// The answer of `token revoke`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenRevoked {
     /// The revoked token or code.
     pub id: TokenId,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A time in RFC 3339 UTC with milliseconds, such as `2026-11-22T18:42:41.250Z`. Display only: it orders nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Utc(pub UnixMillis);
 

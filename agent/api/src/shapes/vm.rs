@@ -22,6 +22,7 @@ pub use landfall_vm::service::{VmRole, VmState};
 
 /// A VM by both its names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NamedVm {
     /// Its identity.
     pub uuid: VmId,
@@ -31,6 +32,7 @@ pub struct NamedVm {
 
 /// How a VM's replication stands (Hyper-V's ReplicationState).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicationState {
     /// Not replicated.
@@ -65,6 +67,7 @@ pub enum ReplicationState {
 
 /// How well a VM or a peer is (Hyper-V's ReplicationHealth).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
     /// Not replicated.
@@ -79,6 +82,7 @@ pub enum Health {
 
 /// Why health is not normal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthDetail {
     /// The reason, one word that stays the same.
     pub code: String,
@@ -95,6 +99,7 @@ pub struct HealthDetail {
 
 /// A row of `vm list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmStatus {
     /// Its identity.
     pub uuid: VmId,
@@ -186,6 +191,7 @@ impl VmStatus {
 
 /// `vm start` and `vm stop`: how a VM is now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmPower {
     /// Its identity.
     pub uuid: VmId,
@@ -199,6 +205,7 @@ pub struct VmPower {
 
 /// `vm show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmDetail {
     /// What `vm list` shows.
     #[serde(flatten)]
@@ -298,6 +305,7 @@ pub struct VmDetail {
 
 /// A point by its number and instant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointMark {
     /// Its sequence number.
     pub point: u64,
@@ -313,6 +321,7 @@ impl From<&Point> for PointMark {
 
 /// A disk of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskStatus {
     /// Its place in the VM.
     pub target: DiskTarget,
@@ -328,6 +337,7 @@ pub struct DiskStatus {
 
 /// A node that a placement did not take.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PassedOver {
     /// The node.
     pub node: NodeName,
@@ -337,6 +347,7 @@ pub struct PassedOver {
 
 /// `vm locate`: where the replica is received. Also the answer of `vm move`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmLocation {
     /// The VM.
     pub uuid: VmId,
@@ -350,6 +361,7 @@ pub struct VmLocation {
 
 /// `vm enable`: replicates a VM of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmEnable {
     /// The CAP or FQDN to replicate to: a name, never an address.
@@ -376,6 +388,9 @@ pub struct VmEnable {
     /// Accepts large raw disks of a libvirt VM, which are read whole for each point. Needs a frequency of 900.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub untracked: bool,
+    /// Accepts disks that QEMU encrypts. Their replica, spool and scratch files are plain.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decrypted: bool,
     /// Wait until the first complete point is acknowledged.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
@@ -402,6 +417,7 @@ const fn five_minutes() -> Frequency {
 
 /// `vm move`: hands the replica of a VM to another node of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmMove {
     /// The node.

@@ -7,6 +7,7 @@ use super::recovery_points::RecoveryPoints;
 
 /// `vm set`: changes how a VM is replicated while it is. What is not given stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmSet {
     /// The change set interval: 5, 15, 30, 300 or 900.

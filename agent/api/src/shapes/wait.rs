@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// A request without one is answered as soon as it is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "u64", into = "u64")]
 pub struct WaitSeconds(u64);
 

@@ -20,6 +20,7 @@ mod point_remove;
 pub(super) mod seed;
 pub(super) mod settings;
 pub(super) mod site;
+mod site_adopt;
 mod site_run;
 mod site_text;
 pub(super) mod status;

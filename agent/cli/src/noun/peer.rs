@@ -17,9 +17,7 @@ use crate::style::Style;
 use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined, word};
 use landfall_api::client::route;
-use landfall_api::shapes::authorization::{Authorization, AuthorizationStatus, DEFAULT_TRUST_GROUP};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
-use landfall_api::shapes::settings::{Settings, SettingsSet};
 use landfall_api::shapes::vm::VmStatus;
 
 #[derive(Debug, Subcommand)]
@@ -51,8 +49,8 @@ pub(crate) enum Verb {
     Connect {
         /// The peer's name or CAP.
         cap: PeerName,
-        /// The name or IP address, and the control port, at which a node of the peer answers now. Example: landfall peer
-        /// connect Home 10.1.0.11:7443
+        /// The name or IP address, and the control port, at which a node of the peer answers now. If UDP does not pass,
+        /// TCP is tried at that port and at 443. Example: landfall peer connect Home 10.1.0.11:7443
         address: HostPort,
     },
     /// Lists the clusters that this one is paired with.
@@ -79,7 +77,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 return session.report(&answer, paired);
             }
             let PeerStatus { cluster, cap, .. } = answer.shape()?;
-            if let Err(ended) = accept_replicas_of(&cap, session).await {
+            let path = route(&["peers", cap.as_str(), "authorize"]);
+            if let Err(ended) = session.ask(Method::POST, &path, None::<&()>, None, "authorizing").await {
                 session.console().hint(&format!(
                     "This cluster is paired with {cluster}, which cannot replicate here yet: run `landfall authorization \
                      add {cap} --storage NAME` and `landfall settings set replication_enabled=true`."
@@ -140,27 +139,13 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
     Ok(())
 }
 
-/// Enables replication, and gives `cap` an entry unless one covers it. Each step can be repeated, as can the pairing.
-async fn accept_replicas_of(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
-    let entries: Vec<AuthorizationStatus> = session.fetch("/v1/authorizations").await?;
-    let settings: Settings = session.fetch("/v1/settings").await?;
-    let allows_any = settings.settings.get("allowed_from_any_server").is_some_and(|value| *value == true);
-    if !allows_any && !entries.iter().any(|status| status.entry.primary.matches(cap)) {
-        let (storage, trust_group) = ("default".parse()?, DEFAULT_TRUST_GROUP.parse()?);
-        let entry = Authorization { primary: cap.as_str().parse()?, storage, trust_group };
-        session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "authorizing").await?;
-    }
-    let settings = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
-    let request = SettingsSet { settings, ..SettingsSet::default() };
-    session.ask(Method::PATCH, "/v1/settings", Some(&request), None, "enabling replication").await.map(drop)
-}
-
 fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
     // `authorization add` would take a name with a dot for a CAP, and any command one with a leading hyphen for a flag.
     let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
     let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
     Summary::of(format!("This cluster is paired with {cluster} ({cap}).")).next(format!(
-        "each site that keeps replicas allows the other one; here that is `landfall authorization add {peer}`"
+        "each site that keeps replicas allows the other one; here that is `landfall authorization add {peer}`. Then \
+         `landfall site protect` protects every VM"
     ))
 }
 

@@ -3,13 +3,15 @@
 use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
+use landfall_proto::id::Fqdn;
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, path};
-use super::{site_text, vm};
+use super::{site_adopt, site_text, vm};
 use crate::amount::{HOUR, Waiting};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -43,6 +45,13 @@ pub(crate) enum Verb {
         /// When the VMs restart, at most seven days from now. Default: as soon as all are ready. Example: --start 22:00
         #[arg(long, value_name = "TIME", value_parser = moment::coming)]
         start: Option<Utc>,
+        /// The paired site that becomes their home, if theirs is gone. Default: their home. Example: --to New-Home
+        #[arg(long, value_name = "CAP")]
+        to: Option<PeerName>,
+        /// A VM of this site that goes along, and gets the same home. Repeat the option for more. Default: none. Example:
+        /// --with wiki
+        #[arg(long, value_name = "VM")]
+        with: Vec<VmSelector>,
         /// The same as --overcommit. Default: off.
         #[arg(long)]
         force: bool,
@@ -51,6 +60,9 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
+    /// Makes this site the home of the VMs that have come from another one, which is gone for good. Their failovers become
+    /// final.
+    Adopt(site_adopt::Adopt),
     /// Starts copies of all replicas in boot order, on a network that reaches nothing else, and proves that they boot.
     /// Replication goes on.
     Drill {
@@ -96,7 +108,8 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct Protect {
-    /// The paired cluster, by its name or its CAP. Default: the only one. Example: --to Away
+    /// The paired site, by its name or its CAP. VMs that are failed over from another one, or whose own does not answer,
+    /// replicate to it as well, and keep their home. Default: the only one. Example: --to Away
     #[arg(long, value_name = "CAP")]
     to: Option<PeerName>,
     /// How often changes are sent: every 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
@@ -157,34 +170,40 @@ fn names(vms: &[VmSelector]) -> Vec<String> {
     vms.iter().map(ToString::to_string).collect()
 }
 
+async fn paired(peer: Option<PeerName>, option: &str, session: &mut Session<'_>) -> Result<Option<Fqdn>, Ended> {
+    match peer {
+        Some(peer) => Ok(Some(peer.paired_cap(option, session).await?)),
+        None => Ok(None),
+    }
+}
+
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     let of = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
+    let mut further = RunStart::default();
     let (request, Points { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { site, points, force, common, sure } => {
             (RunRequest { site: Some(site), force, ..of(Goal::Failover) }, points, common, sure)
         }
-        Verb::Failback { vms, start, force, common, sure } => (
-            RunRequest { vms: names(&vms), start_at: start, force, ..of(Goal::Failback) },
-            Points::default(),
-            common,
-            sure,
-        ),
+        Verb::Failback { vms, start, to, with, force, common, sure } => {
+            further.to = paired(to, "to", session).await?;
+            further.with = names(&with);
+            let request = RunRequest { vms: names(&vms), start_at: start, force, ..of(Goal::Failback) };
+            (request, Points::default(), common, sure)
+        }
+        Verb::Adopt(asked) => return site_adopt::run(asked, session).await,
         Verb::Drill { points, keep, common, .. } => {
             (RunRequest { keep, ..of(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
         }
         Verb::Protect(asked) => return protect(asked, session).await,
-        Verb::Status { run: None } => return session.read::<SiteStatus>("/v1/site").await,
+        Verb::Status { run: None } => return session.read::<SiteOverview>("/v1/site").await,
         Verb::Status { run: Some(run) } => return session.read::<RunStatus>(&path(run, "")).await,
         Verb::Cancel { run, dry_run, sure, .. } => return site_run::cancel(run, dry_run, sure, session).await,
         Verb::Report { run } => return session.read::<RunReport>(&path(run, "/report")).await,
     };
     let Common { except, peer, dry_run, overcommit, no_wait, .. } = common;
-    let peer = match peer {
-        Some(peer) => Some(peer.paired_cap("peer", session).await?),
-        None => None,
-    };
+    let peer = paired(peer, "peer", session).await?;
     let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
-    site_run::begin(RunStart { request, overcommit }, !no_wait, session).await
+    site_run::begin(RunStart { request, overcommit, ..further }, !no_wait, session).await
 }
 
 async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {
@@ -194,10 +213,7 @@ async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended>
         let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "ending the rule").await?;
         return session.print::<SiteStatus>(&answer);
     }
-    let to = match to {
-        Some(to) => Some(to.paired_cap("to", session).await?),
-        None => None,
-    };
+    let to = paired(to, "to", session).await?;
     let request = SiteProtect { to, frequency_seconds: frequency, recovery_points, except: names(&except), dry_run };
     if !dry_run && !yes && session.console().can_ask() {
         let plan = SiteProtect { dry_run: true, ..request.clone() };

@@ -1,6 +1,7 @@
 //! A site and its runs as text.
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
+use landfall_api::shapes::readiness::{Readiness, SiteOverview};
 use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_api::shapes::site::{GuestFiles, SitePeer, SiteProtected, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
 use landfall_proto::{Class, Refusal};
@@ -66,6 +67,11 @@ fn memory(nodes: &[NodeMemory]) -> Option<String> {
     (!nodes.is_empty()).then(|| joined(&each.collect::<Vec<_>>()))
 }
 
+/// Whether a plan has something to do for `vm`. One that runs already is only protected.
+fn is_planned_for(vm: &RunVmStatus) -> bool {
+    matches!(vm.result, RunResult::Pending | RunResult::Unproven)
+}
+
 fn plan(run: &RunStatus) -> Table {
     let is_drill = run.goal == Goal::Drill;
     let mut table = Table::new([
@@ -76,7 +82,7 @@ fn plan(run: &RunStatus) -> Table {
         "MEMORY",
         "PROVEN BOOTABLE",
     ]);
-    for vm in run.vms.iter().filter(|vm| vm.result == RunResult::Pending) {
+    for vm in run.vms.iter().filter(|vm| is_planned_for(vm)) {
         let lost = vm.loss_if_died.map(|dead| dead.seconds).or(vm.loss_seconds).map(seconds);
         let proven = vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
         table.row([
@@ -104,7 +110,7 @@ impl ToText for RunStatus {
         let is_planned = self.state == RunState::Planned;
         let mut notes = Vec::new();
         for vm in &self.vms {
-            let apart = (is_planned && vm.result != RunResult::Pending).then(|| vm.words.clone());
+            let apart = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
             let branch = vm.branch.as_ref().map(|id| format!("what its old copy wrote stays as branch {id}"));
             let held = vm.obstacle.as_ref().map(with_remedy);
             notes.extend(
@@ -136,8 +142,7 @@ fn of_peer(peer: &SitePeer) -> Facts {
     ];
     let counts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-    let run =
-        |run: &RunStatus| format!("{} {} of {}: {}", word(&run.goal), or_dash(run.id), run.begun_at, word(&run.state));
+    let run = |run: &RunStatus| format!("{} {}: {}", word(&run.goal), or_dash(run.id), word(&run.state));
     // One in which nothing failed may still have proven nothing.
     let drill = |drill: &RunStatus| {
         let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
@@ -152,8 +157,10 @@ fn of_peer(peer: &SitePeer) -> Facts {
         .each("memory", memory(&peer.memory))
         .each("would not fit", vm_names(&peer.without_memory))
         .each("last drill", (peer.received > 0).then(|| peer.drill.as_ref().map_or("none".to_owned(), drill)))
+        .each("drilled at", peer.drill.as_ref().map(|drill| drill.begun_at))
         .each("drill overdue", peer.drill_overdue_since.map(|since| format!("since {since}")))
         .each("last run", peer.run.as_ref().filter(is_other).map(run))
+        .each("begun at", peer.run.as_ref().filter(is_other).map(|run| run.begun_at))
         .each("next", peer.next.as_ref().map(|next| &next.sentence))
 }
 
@@ -178,6 +185,16 @@ impl ToText for SiteStatus {
             )
         });
         own.text(style) + &peers.collect::<String>()
+    }
+}
+
+impl ToText for SiteOverview {
+    fn text(&self, style: &Style) -> String {
+        let verdict = |one: &Readiness| {
+            let reasons = one.reasons.iter().map(|why| format!("{}; {}", why.message, why.remedy));
+            Summary::of(format!("{}.", one.sentence)).each("  - ", reasons).text(style) + "\n"
+        };
+        self.readiness.iter().map(verdict).collect::<String>() + &self.status.text(style)
     }
 }
 

@@ -6,7 +6,8 @@ use landfall_api::shapes::loss;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::site::{SiteAction, SiteStatus};
+use landfall_api::shapes::readiness::SiteOverview;
+use landfall_api::shapes::site::SiteAction;
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
@@ -26,7 +27,7 @@ pub(super) struct Overview {
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
     /// An older agent has none.
-    pub site: Option<SiteStatus>,
+    pub site: Option<SiteOverview>,
 }
 
 impl Overview {
@@ -40,6 +41,15 @@ impl Overview {
             session.fetch("/v1/doctor?wait_seconds=8")
         )?;
         Ok(Self { cluster, peers, vms, doctor, site })
+    }
+
+    /// Whether each site could take over, with the first reason against it.
+    pub(super) fn verdicts(&self) -> Vec<String> {
+        let all = self.site.iter().flat_map(|site| &site.readiness);
+        all.map(|one| {
+            one.reasons.first().map_or(one.sentence.clone(), |why| format!("{}: {}", one.sentence, why.message))
+        })
+        .collect()
     }
 
     /// What the loss of a site would cost now.
@@ -77,8 +87,9 @@ impl ToText for Overview {
             .fact("nodes", format!("{} of {all} up{}; {quorum}", all - away.len(), away.concat()))
             .fact("peers", joined(&peers))
             .fact("VMs", counted(vms))
-            .fact("exposure", self.exposure());
-        let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
+            .fact("exposure", self.exposure())
+            .each("takeover", self.verdicts());
+        let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
         let Some((first, more)) = doctor.shown().split_first() else {
             return facts.fact("to do", next.map_or("nothing", |next| &next.sentence)).text(style);
         };

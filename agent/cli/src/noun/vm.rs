@@ -82,10 +82,14 @@ pub(crate) enum Verb {
         /// for both. Default: off.
         #[arg(long)]
         take_over: bool,
-        /// Accepts raw disks of a libvirt VM above 8 GiB. They are read whole every 900 seconds, and the VM cannot migrate
-        /// meanwhile. Default: off.
+        /// Accepts raw disks of a libvirt VM above 8 GiB on a node with `qemu_monitor = false`. They are read whole every
+        /// 900 seconds, and the VM cannot migrate meanwhile. Default: off.
         #[arg(long)]
         untracked: bool,
+        /// Accepts disks that QEMU encrypts. Their replica, spool and scratch files are plain; at home they stay encrypted.
+        /// Default: off.
+        #[arg(long)]
+        decrypted: bool,
         #[command(flatten)]
         waiting: Waiting<HOUR>,
     },
@@ -194,7 +198,19 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Stop { vm: Some(vm), .. } => power(session, &at(&vm, &["stop"]), "waiting for the guest").await,
         Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
         Verb::Locate { vm } => session.read::<VmLocation>(&at(&vm, &["location"])).await,
-        Verb::Enable { vm, to, frequency, recovery_points, start, limit, exclude, take_over, untracked, waiting } => {
+        Verb::Enable {
+            vm,
+            to,
+            frequency,
+            recovery_points,
+            start,
+            limit,
+            exclude,
+            take_over,
+            untracked,
+            decrypted,
+            waiting,
+        } => {
             let request = VmEnable {
                 to: to.paired_cap("to", session).await?,
                 frequency_seconds: frequency,
@@ -204,6 +220,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 exclude,
                 take_over,
                 untracked,
+                decrypted,
                 wait_seconds: waiting.limit(),
             };
             session.watch(at(&vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
@@ -279,9 +296,9 @@ fn disabled(typed: &VmSelector, VmDisabled { uuid, name, replica_left, ends_by_i
         let then = if ends_by_itself { "It ends its side once it answers; to do that now" } else { "To end its side" };
         format!("the other site still has the replica: {why}. {then}, run there `landfall vm disable {vm}`")
     });
-    Summary::of(format!("Replication of {name} has ended. No file was removed."))
-        .each("Warning: ", left)
-        .next(format!("to free the space, on each node that kept the replica: `landfall storage remove {vm}`"))
+    Summary::of(format!("Replication of {name} has ended. No file was removed.")).each("Warning: ", left).next(format!(
+        "to free the space, at the replica's site on each node that kept it: `landfall storage remove {vm}`"
+    ))
 }
 
 async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), Ended> {

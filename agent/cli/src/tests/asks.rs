@@ -23,7 +23,7 @@ fn reads() -> Vec<Ask> {
         ("broker status", "broker_status", none(), shape(samples::broker_status())),
         ("settings show", "settings_show", none(), shape(samples::settings())),
         ("settings history", "settings_history", none(), json!([shape(samples::settings_revision())])),
-        ("authorization list", "authorization_list", none(), json!([shape(samples::authorization())])),
+        ("authorization list", "authorization_status", none(), json!([shape(samples::authorization())])),
         ("peer list", "peer_list", none(), json!([shape(samples::peer_status())])),
         ("vm list", "vm_list", none(), json!([shape(samples::vm_status())])),
         ("vm show web", "vm_show", json!("web"), shape(samples::vm_detail())),

@@ -63,12 +63,12 @@ fn a_watch_without_a_revision_begins_with_all_settings() {
 fn events_are_lines_of_text_or_of_json() {
     let agent = Agent::start();
     let done = agent.ask(&["event", "tail", "--no-follow", "--recent", "5"]);
-    assert_eq!(agent.fake.take(), [("event_tail", json!([5, false]))]);
+    assert_eq!(agent.fake.take(), [("event_tail", json!({"recent": 5, "follow": false}))]);
     let line = "2025-11-22T18:42:41.250Z  warning   owner_changed         r1        r1 owns r-broker-cap.contoso.com\n";
     assert_eq!((done.code, done.out.as_str()), (0, line));
     let done = agent.ask(&["event", "tail", "--no-follow", "-o", "json"]);
     assert_eq!(serde_json::from_str::<Value>(&done.out).unwrap(), serde_json::to_value(samples::event()).unwrap());
-    assert_eq!(agent.fake.take(), [("event_tail", json!([20, false]))]);
+    assert_eq!(agent.fake.take(), [("event_tail", json!({"recent": 20, "follow": false}))]);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_tail_follows_until_its_agent_ends() {
     let mut agent = Agent::start();
     let (out, _err, command) = agent.follow(&["event", "tail"]);
     out.lines(1);
-    assert_eq!(agent.fake.take(), [("event_tail", json!([20, true]))]);
+    assert_eq!(agent.fake.take(), [("event_tail", json!({"recent": 20, "follow": true}))]);
     agent.stop();
     assert_eq!(command.join().unwrap(), 5);
 }

@@ -50,51 +50,13 @@ fn json<T: Serialize>(shape: &T) -> String {
     text.trim_start().to_owned()
 }
 
-/// The fields of `detail` that `status` has not.
-fn details<T: Serialize, S: Serialize>(detail: &T, status: &S) -> String {
-    let status = serde_json::to_value(status).unwrap();
-    let mut detail = serde_json::to_value(detail).unwrap();
-    detail.as_object_mut().unwrap().retain(|field, _| status.get(field).is_none());
-    json(&detail)
-}
-
 fn example(name: &str) -> String {
     match name {
         "failure" => json(&Failure::from(Refusal::invalid("frequency", "31", "use 5, 15, 30, 300 or 900 seconds"))),
         "change" => json(&SettingsEvent::of_revision(samples::settings().revision, samples::changes()).last().unwrap()),
         "event" => json(&samples::event()),
         "vm_service_status" => json(&samples::vm_service_status()),
-        "cluster_status" => json(&samples::cluster_status()),
-        "broker_status" => json(&samples::broker_status()),
-        "broker_moved" => json(&samples::broker_moved()),
-        "cluster_recovered" => json(&samples::cluster_recovered()),
-        "cluster_rotation" => json(&samples::cluster_rotation()),
-        "cluster_left" => json(&samples::cluster_left()),
-        "node_drained" => json(&samples::node_drained()),
-        "token_created" => json(&samples::token_created()),
-        "token_status" => json(&samples::token_status()),
-        "node_status" => json(&samples::node_status()),
-        "node_detail" => details(&samples::node_detail(), &samples::node_status()),
-        "settings" => json(&samples::settings()),
-        "settings_revision" => json(&samples::settings_revision()),
-        "authorization" => json(&samples::authorization()),
-        "peer_status" => json(&samples::peer_status()),
         "vm_status" => json(&samples::vm_status()),
-        "vm_detail" => details(&samples::vm_detail(), &samples::vm_status()),
-        "location" => json(&samples::location()),
-        "point" => json(&samples::point()),
-        "proof" => json(&samples::proof()),
-        "exported" => json(&samples::exported()),
-        "difference" => json(&samples::difference()),
-        "seeded" => json(&samples::seeded()),
-        "failover_status" => json(&samples::failover_status()),
-        "storage_list" => json(&samples::storage_list()),
-        "doctor_report" => json(&samples::doctor_report()),
-        "network_status" => json(&samples::network_status()),
-        "network_rule" => json(&samples::network_rule()),
-        "failover_plan" => json(&samples::failover_plan()),
-        "site_status" => json(&samples::site_status()),
-        "run_status" => json(&samples::run_status()),
         other => panic!("docs/api.md asks for an example of {other}"),
     }
 }
@@ -113,36 +75,26 @@ fn the_examples_of_the_api_page_are_the_shapes() {
             inside = false;
         }
     }
-    assert_eq!(count, 35, "an example was lost");
+    assert_eq!(count, 5, "an example was lost");
     compare("api.md", &filled);
 }
 
 #[test]
-fn the_routes_of_the_api_page_are_those_that_are_served() {
-    let (agent, page) = (Agent::start(), read("api.md"));
-    let methods = ["GET ", "POST ", "PUT ", "PATCH ", "DELETE "];
-    let table = page.lines().filter(|line| line.starts_with("| `"));
-    let routes: BTreeSet<&str> = table
-        .flat_map(code)
-        .filter(|code| methods.iter().any(|method| code.starts_with(method)) && code.contains("/v1/"))
-        .collect();
-    assert_eq!(routes.len(), 79, "as many as the trait has operations");
-    for route in routes {
-        let (method, path) = route.split_once(' ').unwrap();
-        let path = path.replace("{id}", "000000000000001f").replace("{node}", "r1").replace("{vm}", "web");
-        let path = path.replace("{primary}", "p.contoso.com").replace("{cap}", "p.contoso.com").replace("{run}", "7");
-        let client = landfall_api::client::Client::new(agent.socket.clone());
-        let asked = agent.runtime.block_on(async {
-            if path.ends_with("/watch") || path.ends_with("/events") {
-                return client.feed(&path).await.map(drop);
+fn the_description_of_the_api_is_current_and_names_commands_that_exist() {
+    let description = landfall_api::openapi::description();
+    compare("openapi.json", &format!("{description:#}\n"));
+    let landfall = super::super::command(&Recorded::default());
+    for (path, methods) in description["paths"].as_object().unwrap() {
+        for operation in methods.as_object().unwrap().values() {
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let named = parameters.filter(|one| one["in"] == "path").map(|one| one["name"].as_str().unwrap());
+            let expected = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+            assert!(named.eq(expected), "{path}");
+            let lines = code(operation["description"].as_str().unwrap());
+            for line in lines.filter_map(|line| line.strip_prefix("landfall ")) {
+                let mut words = line.split(' ').take_while(|word| word.starts_with(|first: char| first.is_lowercase()));
+                assert!(words.try_fold(&landfall, |command, word| command.find_subcommand(word)).is_some(), "{line}");
             }
-            let patience = landfall_api::client::Patience::Quick;
-            client.send(method.parse().unwrap(), &path, None::<&()>, patience).await.map(drop)
-        });
-        if let Err(refusal) = asked {
-            // An operation that the fake leaves to its default knows no VM.
-            let is_served = refusal.code == "invalid_body" || refusal.field.as_deref() == Some("vm");
-            assert!(is_served, "{route}: {refusal}");
         }
     }
 }
@@ -214,7 +166,7 @@ Exit codes: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not found, 5 no q
 ## Options of every command
 
 - `--socket <PATH>`: The socket of the agent to ask. Default: `LANDFALL_SOCKET`, else `/run/landfall/landfall.sock`.
-- `-o json`: Prints the agent's answer as one line of JSON ([shapes](api.md#shapes)).
+- `-o json`: Prints the agent's answer as one line of JSON ([shapes](openapi.json)).
 - `--wide`: Shows every row, column and finding on a terminal, too.
 
 <!-- Written from the declarations in agent/cli/src; a test fails when the two differ. -->

@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use super::chain::{damaged, image_bytes};
 use crate::image::clusters::{Clusters, Place};
 use crate::image::durable::{self, WriteBack, fault};
-use crate::image::source::{Readable, Run};
+use crate::image::source::{Readable, Stretch};
 use crate::image::{extent, holes, qcow2};
 
 /// A base, open for reading or changing its data clusters.
@@ -135,7 +135,7 @@ impl Readable for Base {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let (host, length) = self.part(offset, max).map_err(|error| fault("read", &self.path, &error))?;
         holes::run_at(&self.file, &self.path, host, length)
     }

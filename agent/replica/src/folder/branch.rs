@@ -226,5 +226,5 @@ impl ReplicaStore {
 }
 
 #[cfg(test)]
-#[path = "branch_test.rs"]
+#[path = "branch_tests.rs"]
 mod tests;

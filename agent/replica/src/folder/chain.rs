@@ -24,7 +24,7 @@ use crate::image::clusters::{Clusters, Place};
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::qcow2;
-use crate::image::source::{Layers, Readable, Run};
+use crate::image::source::{Layers, Readable, Stretch};
 use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
 use crate::image::wait::wait;
 
@@ -213,7 +213,7 @@ impl Readable for PointDisk {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         self.layers.run_at(offset, max)
     }
 
@@ -294,7 +294,7 @@ fn rebuild(layout: &Layout, overlay: &str, bytes: u64) -> Result<PathBuf, Refusa
     create_base(&path, bytes)?;
     let target = Base::open(&path, bytes)?;
     copy_range(layout, &content, 0..bytes, &mut |at, data| match data {
-        Stretch::Data(data) if !tree::is_zero(data) => target.write(at, data),
+        Copied::Data(data) if !tree::is_zero(data) => target.write(at, data),
         _ => Ok(()),
     })?;
     target.sync()?;
@@ -309,8 +309,8 @@ fn copy_own_clusters(layout: &Layout, overlay: &Path, target: &Base) -> Result<(
         let (is_own, until) = own.run_at(at)?;
         if is_own {
             copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Stretch::Data(data) => target.write(at, data),
-                Stretch::Zeroes(length) => target.zero(at, length),
+                Copied::Data(data) => target.write(at, data),
+                Copied::Zeroes(length) => target.zero(at, length),
             })?;
         }
         at = until;
@@ -319,7 +319,7 @@ fn copy_own_clusters(layout: &Layout, overlay: &Path, target: &Base) -> Result<(
 }
 
 /// A part of a disk that is copied.
-pub(super) enum Stretch<'a> {
+pub(super) enum Copied<'a> {
     Data(&'a [u8]),
     Zeroes(u64),
 }
@@ -329,18 +329,18 @@ pub(super) fn copy_range(
     layout: &Layout,
     content: &dyn Readable,
     range: Range<u64>,
-    write: &mut dyn FnMut(u64, Stretch<'_>) -> Result<(), Refusal>,
+    write: &mut dyn FnMut(u64, Copied<'_>) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     let (mut at, mut buffer) = (range.start, vec![0; COPY_BYTES.min(range.end - range.start) as usize]);
     while at < range.end {
         let run = content.run_at(at, range.end - at)?;
         if run.hole {
-            write(at, Stretch::Zeroes(run.length))?;
+            write(at, Copied::Zeroes(run.length))?;
         } else {
             for from in (at..at + run.length).step_by(buffer.len()) {
                 let data = &mut buffer[..COPY_BYTES.min(at + run.length - from) as usize];
                 content.read_at(from, data)?;
-                write(from, Stretch::Data(data))?;
+                write(from, Copied::Data(data))?;
                 layout.pulse.beat();
             }
         }

@@ -136,5 +136,5 @@ impl ReplicaStore {
 }
 
 #[cfg(test)]
-#[path = "closing_test.rs"]
+#[path = "closing_tests.rs"]
 mod tests;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use landfall_proto::{Class, Refusal};
 
-use super::chain::{self, Overlay, OwnClusters, Stretch};
+use super::chain::{self, Copied, Overlay, OwnClusters};
 use super::folding;
 use super::layout::Layout;
 use super::manifest::{POINTS_MAX, PointEntry};
@@ -123,8 +123,8 @@ pub(super) fn write_folded(
         }
         if found {
             chain::copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Stretch::Data(data) => overlay.write(at, data),
-                Stretch::Zeroes(length) => overlay.zero(at, length),
+                Copied::Data(data) => overlay.write(at, data),
+                Copied::Zeroes(length) => overlay.zero(at, length),
             })?;
         }
         at = until.max(at);

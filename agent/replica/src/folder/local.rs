@@ -198,5 +198,5 @@ fn other_content(target: &DiskTarget) -> Refusal {
 }
 
 #[cfg(test)]
-#[path = "local_test.rs"]
+#[path = "local_tests.rs"]
 mod tests;

@@ -68,39 +68,39 @@ mod untouched;
 mod verify;
 
 #[cfg(test)]
-mod agreed_test;
+mod agreed_tests;
 #[cfg(test)]
-mod chain_test;
+mod chain_tests;
 #[cfg(test)]
-mod fault_test;
+mod fault_tests;
 #[cfg(test)]
-mod figures_test;
+mod figures_tests;
 #[cfg(test)]
-mod head_test;
+mod head_tests;
 #[cfg(test)]
-mod import_test;
+mod import_tests;
 #[cfg(test)]
-mod kill_test;
+mod kill_tests;
 #[cfg(test)]
-mod matrix_test;
+mod matrix_tests;
 #[cfg(test)]
-mod moved_test;
+mod moved_tests;
 #[cfg(test)]
-mod rehash_test;
+mod rehash_tests;
 #[cfg(test)]
-mod removal_test;
+mod removal_tests;
 #[cfg(test)]
-mod rewrite_test;
+mod rewrite_tests;
 #[cfg(test)]
-mod run_test;
+mod run_tests;
 #[cfg(test)]
-mod session_test;
+mod session_tests;
 #[cfg(test)]
 mod test_primary;
 #[cfg(test)]
-mod thin_test;
+mod thin_tests;
 #[cfg(test)]
-mod verify_test;
+mod verify_tests;
 
 pub use agreed::StagedLog;
 pub use alike::Similar;

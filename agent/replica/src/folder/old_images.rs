@@ -21,9 +21,10 @@ use super::read_back::{self, sound_leaves};
 use super::store::ReplicaStore;
 use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::image::durable::{self, fault};
-use crate::image::qemu::Writable;
+use crate::image::indirect::{network_name, stored_in};
+use crate::image::qemu::{self, Writable};
 use crate::image::unchanged::{Volumes, uncache};
-use crate::image::{FileStamp, HashIndex, Image, LEAF_BYTES, Readable, links};
+use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, links};
 
 const RECORD: &str = "old-images";
 
@@ -53,6 +54,9 @@ struct OldImage {
     /// Its files when that was last known; `None` if it has not been hashed since the VM left.
     #[serde(default)]
     stamps: Option<Vec<FileStamp>>,
+    /// Why it is made for the VM's return, if it is: no definition names it yet.
+    #[serde(default)]
+    new_because: Option<String>,
 }
 
 /// What the writing of old images works with.
@@ -71,7 +75,7 @@ pub struct Writing<'a> {
 pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     let mut uses = uses?;
     let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
-    let beside = images.iter().filter(|image| image.path.exists()).map(|image| links::beside(&image.path));
+    let beside = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
     for (other, needed) in beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().chain(shown) {
         let by = User::Image(other);
         uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &by) }));
@@ -84,11 +88,14 @@ pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
 pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: &mut Volumes) -> Result<(), Refusal> {
     for image in images {
         let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
-        if !image.path.exists() {
+        if network_name(&image.path).is_none() && !stored_in(&image.path).exists() {
             return Err(unusable(image, "is missing"));
         }
-        if image.bytes != disk.bytes {
-            return Err(unusable(image, "has another size than the disk has now"));
+        if image.bytes > disk.bytes {
+            return Err(unusable(image, "is larger than the disk is now"));
+        }
+        if image.bytes < disk.bytes && !qemu::can_grow(image) {
+            return Err(unusable(image, "is smaller than the disk is now, and is no file that can grow"));
         }
         links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
         volumes.hold(&image.path)?;
@@ -108,7 +115,7 @@ impl ReplicaStore {
         let point = self.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
         let old = |image: &Image| {
             let holds = Some((sequence, point.disk(&image.target)?.root));
-            Some(OldImage { image: image.clone(), holds, stamps: None })
+            Some(OldImage { image: image.clone(), holds, stamps: None, new_because: None })
         };
         let old = OldImages {
             left_by,
@@ -124,6 +131,12 @@ impl ReplicaStore {
     /// The record of the images with which the VM left by `left_by`.
     pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
         OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
+    }
+
+    /// The record of a VM that has no images here.
+    pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
+        let file = self.layout().path(RECORD);
+        OldImages { left_by, unverified: None, is_held: true, was_sent: true, images: Vec::new(), file }
     }
 
     /// Keeps what the images hold as a branch. If the other site got all of it, the branch expires at `until`, which
@@ -162,17 +175,55 @@ impl OldImages {
 
     /// Forgets the images of `excluded` disks, which version 0.2.0 could record.
     pub fn leave_out(&mut self, excluded: &[DiskTarget]) {
-        self.images.retain(|old| !excluded.contains(&old.image.target));
+        self.images.retain(|old| old.new_because.is_some() || !excluded.contains(&old.image.target));
     }
 
     /// The images.
     pub fn images(&self) -> Vec<Image> {
-        self.images.iter().map(|old| old.image.clone()).collect()
+        self.those(|_| true)
     }
 
-    /// Those that hold no point: nothing may start from them.
+    /// Those that are made for the VM's return, and why.
+    pub fn new_images(&self) -> Vec<(Image, String)> {
+        self.images.iter().filter_map(|old| Some((old.image.clone(), old.new_because.clone()?))).collect()
+    }
+
+    /// Those that a definition may name and that hold no point: nothing may start from them.
     pub fn unfinished(&self) -> Vec<Image> {
-        self.images.iter().filter(|old| old.holds.is_none()).map(|old| old.image.clone()).collect()
+        self.those(|old| old.holds.is_none() && old.new_because.is_none())
+    }
+
+    fn those(&self, are: impl Fn(&OldImage) -> bool) -> Vec<Image> {
+        self.images.iter().filter(|old| are(old)).map(|old| old.image.clone()).collect()
+    }
+
+    /// Gives `disk` a new, empty image at `path`. The one that it had stays as it is.
+    pub fn replace(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
+        let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
+        // It would no longer be barred.
+        if let Some(half) = self.unfinished().iter().find(|old| old.target == disk.target) {
+            return Err(unusable(half, "is half written"));
+        }
+        qemu::create(&image)?;
+        self.images.retain(|old| old.image.target != disk.target);
+        self.images.push(OldImage { image, holds: None, stamps: None, new_because: Some(why) });
+        self.save()
+    }
+
+    /// Removes the new images that nobody uses and that hold nothing but a point.
+    pub fn remove_new(&mut self, uses: &Uses) -> Result<(), Refusal> {
+        for at in (0..self.images.len()).rev() {
+            let OldImage { image, holds, stamps, new_because: Some(_) } = &self.images[at] else { continue };
+            let is_unchanged = |stamps: &Vec<_>| Volumes::default().is_unchanged(&image.path, stamps).unwrap_or(false);
+            let is_unchanged = holds.is_none() || stamps.as_ref().is_some_and(is_unchanged);
+            if evidence::decide(vec![(image.path.clone(), Data::Copied { is_unchanged, is_held: true })], uses).is_ok()
+            {
+                durable::remove(&image.path)?;
+                self.images.remove(at);
+                self.save()?;
+            }
+        }
+        Ok(())
     }
 
     /// The points that the images hold.
@@ -180,7 +231,8 @@ impl OldImages {
         self.images.iter().filter_map(|old| Some(old.holds?.0))
     }
 
-    /// Writes into the images what differs from the point. `progress` gets the percent, and may end it.
+    /// Writes into the images what differs from the point. `progress` gets the percent, and may end it. A refusal for lack
+    /// of evidence has the disk as its field.
     pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
         let to = writing.to.entry();
         let disks: Vec<_> =
@@ -216,34 +268,42 @@ impl OldImages {
 
     /// The evidence that an image may be overwritten. It is hashed unless it is known to be unchanged.
     fn evidence(&mut self, at: usize, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<Evidence, Refusal> {
-        let OldImage { image, holds, stamps } = &mut self.images[at];
+        let OldImage { image, holds, stamps, new_because } = &mut self.images[at];
         let is_unchanged = match (*holds, stamps.as_deref()) {
             // It is half written, and has been barred since.
             (None, _) => true,
             (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
             (Some((_, root)), _) => {
                 uncache(&image.path)?;
-                let found = read_back::root(&Writable::open(image)?, &mut |piece, _| progress(piece.offset))?;
+                let found =
+                    read_back::root(&Writable::open(image, writing.volumes)?, &mut |piece, _| progress(piece.offset))?;
                 *stamps = (found == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
                 stamps.is_some()
             }
         };
-        let data = Data::Copied { is_unchanged, is_held: self.is_held };
-        evidence::decide(links::written(&image.path)?.into_iter().map(|file| (file, data)).collect(), writing.uses)
+        let data = Data::Copied { is_unchanged, is_held: self.is_held || new_because.is_some() };
+        let files = links::written(&image.path)?.into_iter().map(|file| (file, data));
+        evidence::decide(files.collect(), writing.uses).map_err(|why| why.field(image.target.as_str()))
     }
 
     fn write(
         &mut self,
         at: usize,
         (disk, evidence): (&DiskEntry, &Evidence),
-        &Writing { to, earlier, .. }: &Writing<'_>,
+        Writing { to, earlier, volumes, .. }: &Writing<'_>,
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
-        let OldImage { image, holds, .. } = self.images[at].clone();
         let lost = || to.damaged(disk, 0..disk.bytes, "its leaf hashes are lost");
         let leaves = sound_leaves(to.layout(), disk).ok_or_else(lost)?;
         let source = to.open(disk)?;
-        let written = Writable::open(&image)?;
+        if self.images[at].image.bytes < disk.bytes {
+            self.images[at].holds = None;
+            self.save()?;
+            qemu::grow(evidence, &self.images[at].image, disk.bytes)?;
+            self.images[at].image.bytes = disk.bytes;
+        }
+        let OldImage { image, holds, .. } = self.images[at].clone();
+        let written = Writable::open(&image, volumes)?;
         let is_base = |point: &&PinnedPoint| {
             holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
         };
@@ -266,7 +326,7 @@ impl OldImages {
         // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
         drop(written);
         uncache(&image.path)?;
-        let written = Writable::open(&image)?;
+        let written = Writable::open(&image, volumes)?;
         for range in ranges {
             if !differing(&written, range, &leaves, progress)?.is_empty() {
                 return Err(unusable(&image, "does not give back what was written into it"));
@@ -318,5 +378,5 @@ fn unusable(image: &Image, why: &str) -> Refusal {
 }
 
 #[cfg(test)]
-#[path = "old_images_test.rs"]
+#[path = "old_images_tests.rs"]
 mod tests;

@@ -11,7 +11,7 @@ use super::manifest::DiskEntry;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::pieces::{Piece, pieces_on};
 use crate::image::regions::{self, REGION_BYTES};
-use crate::image::source::{Readable, Run};
+use crate::image::source::{Readable, Stretch};
 use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
 
@@ -126,13 +126,13 @@ impl Readable for ByLeaves<'_> {
         self.content.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
-        Ok(match self.content.run_at(offset, max).unwrap_or(Run { hole: false, length: 1 }) {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        Ok(match self.content.run_at(offset, max).unwrap_or(Stretch { hole: false, length: 1 }) {
             run if run.length == max => run,
-            Run { hole: true, length: length @ LEAF_BYTES.. } => {
-                Run { hole: true, length: length - length % LEAF_BYTES }
+            Stretch { hole: true, length: length @ LEAF_BYTES.. } => {
+                Stretch { hole: true, length: length - length % LEAF_BYTES }
             }
-            run => Run { hole: false, length: run.length.next_multiple_of(LEAF_BYTES).min(max) },
+            run => Stretch { hole: false, length: run.length.next_multiple_of(LEAF_BYTES).min(max) },
         })
     }
 

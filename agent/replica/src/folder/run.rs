@@ -176,6 +176,9 @@ pub struct OwnDisks {
     /// Those of them that are excluded from replication: the point has what stood in for them.
     #[serde(default)]
     pub excluded: Vec<DiskTarget>,
+    /// Those of them whose images are new, so that the VM's definition does not name them yet.
+    #[serde(default)]
+    pub new: BTreeMap<DiskTarget, PathBuf>,
 }
 
 /// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.

@@ -178,5 +178,5 @@ fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -
 }
 
 #[cfg(test)]
-#[path = "sweep_test.rs"]
+#[path = "sweep_tests.rs"]
 mod tests;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// One disk's file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Image {
     /// The disk.
     pub target: DiskTarget,
@@ -20,6 +21,7 @@ pub struct Image {
 
 /// How an image's file holds the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ImageFormat {
     /// Byte for byte.

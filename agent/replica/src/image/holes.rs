@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
 use super::durable::fault;
-use super::source::Run;
+use super::source::Stretch;
 
 /// The most zeroes in one write, on a file system without holes.
 const WRITE_BYTES: u64 = 1 << 20;
@@ -50,13 +50,13 @@ pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
 }
 
 /// How the bytes of `file` from `offset` on are stored.
-pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Run, Refusal> {
+pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Stretch, Refusal> {
     let failed = |error| fault("read", path, &error);
     match data_from(file, offset).map_err(failed)? - offset {
         0 => {
             let end = next_data(file, offset).map_err(failed)?.map_or(u64::MAX, |data| data.end);
-            Ok(Run { hole: false, length: (end - offset).min(max) })
+            Ok(Stretch { hole: false, length: (end - offset).min(max) })
         }
-        hole => Ok(Run { hole: true, length: hole.min(max) }),
+        hole => Ok(Stretch { hole: true, length: hole.min(max) }),
     }
 }

@@ -9,7 +9,7 @@ use landfall_proto::{Code, Refusal};
 
 use super::clusters::{Clusters, Place, read_to_end};
 use super::durable::fault;
-use super::source::{Readable, Run};
+use super::source::{Readable, Stretch};
 use super::{holes, qcow2};
 
 /// Up to which length runs of data are joined: beyond any one read.
@@ -60,10 +60,10 @@ impl Layers {
 
     /// As [`Layers::find`], but a cluster that is allocated and was never written counts as the hole that it is in its
     /// file.
-    fn find_hole(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn find_hole(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self.find(offset, max)? {
             (Spot::File(file, path, at), length @ SPARSE_FROM..) => holes::run_at(file, path, at, length),
-            (spot, length) => Ok(Run { hole: matches!(spot, Spot::Zero), length }),
+            (spot, length) => Ok(Stretch { hole: matches!(spot, Spot::Zero), length }),
         }
     }
 
@@ -120,8 +120,8 @@ impl Readable for Layers {
         self.images.first().map_or(0, |image| image.layer.bytes)
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
-        let Run { hole, mut length } = self.find_hole(offset, max)?;
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        let Stretch { hole, mut length } = self.find_hole(offset, max)?;
         while length < max && (hole || length < DATA_JOINED) {
             // A damaged table fails the run that begins at it.
             match self.find_hole(offset + length, max - length) {
@@ -129,7 +129,7 @@ impl Readable for Layers {
                 _ => break,
             }
         }
-        Ok(Run { hole, length })
+        Ok(Stretch { hole, length })
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

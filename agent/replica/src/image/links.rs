@@ -14,7 +14,9 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::durable::{fault, folder_of};
+use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
+use super::qemu::is_device;
 
 /// The header extension that names the file with an image's data.
 const DATA_FILE: u64 = 0x4441_5441;
@@ -23,6 +25,11 @@ const HEADER_MAX: usize = 8 << 10;
 
 /// What tells a file from all others, by whatever name it is reached; `None` if it is not there.
 pub fn identity(path: &Path) -> Option<(u64, u64)> {
+    let path = stored_in(path);
+    if is_indirect(path) {
+        let hash = blake3::hash(path.as_os_str().as_bytes());
+        return hash.as_bytes().first_chunk().map(|first| (u64::MAX - 1, u64::from_le_bytes(*first)));
+    }
     let found = fs::metadata(path).ok()?;
     Some(if found.file_type().is_block_device() { (u64::MAX, found.rdev()) } else { (found.dev(), found.ino()) })
 }
@@ -73,14 +80,23 @@ fn base(path: &Path, header: &[u8]) -> Option<PathBuf> {
 
 /// The files that change if the image at `path` is written: itself, and the file or volume that has its data.
 pub fn written(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    if is_indirect(path) {
+        let below = if network_name(path).is_some() { Vec::new() } else { written(stored_in(path))? };
+        return Ok([vec![path.to_owned()], below].concat());
+    }
     let data = header(path)?.and_then(|header| data_file(path, &header));
     Ok([path.to_owned()].into_iter().chain(data).collect())
+}
+
+/// Whether the image at `path` has its data on a volume, which other hosts may reach and no lock guards.
+pub fn is_on_volume(path: &Path) -> bool {
+    network_name(path).is_some() || written(path).is_ok_and(|files| files.iter().any(|file| is_device(file)))
 }
 
 /// The files that lie below the image at `path`.
 pub fn bases(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let mut found = Vec::new();
-    let mut above = path.to_owned();
+    let mut above = stored_in(path).to_owned();
     for _ in 0..CHAIN_MAX {
         let Some(below) = header(&above)?.and_then(|header| base(&above, &header)) else { break };
         found.extend(written(&below)?);

@@ -26,6 +26,7 @@ mod index_folder;
 mod index_parts;
 mod index_update;
 mod index_writer;
+pub mod indirect;
 mod layers;
 pub(crate) mod leaves;
 pub mod links;
@@ -46,15 +47,15 @@ pub(crate) mod wait;
 pub mod zeroes;
 
 #[cfg(test)]
-mod change_set_test;
+mod change_set_tests;
 #[cfg(test)]
-mod index_update_test;
+mod index_update_tests;
 #[cfg(test)]
-mod layers_test;
+mod layers_tests;
 #[cfg(test)]
-mod nbd_test;
+mod nbd_tests;
 #[cfg(test)]
-mod regions_test;
+mod regions_tests;
 #[cfg(test)]
 pub(crate) mod test_disk;
 #[cfg(test)]
@@ -71,5 +72,8 @@ pub use nbd::Export;
 pub use regions::{data_bytes, index_bytes};
 pub use scan::{Baseline, Delta, ExtentSink, ScanReport, scan, scan_ranges, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
-pub use source::{Readable, Run, Source};
+// The name under which it was released.
+#[doc(hidden)]
+pub use source::Stretch as Run;
+pub use source::{Readable, Source, Stretch};
 pub use tree::{BLOCK_BYTES, Hash, LEAF_BYTES, MAX_DISK_BYTES, MAX_DISKS, MIN_DISK_BYTES, content_root};

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use super::compare::Ranges;
 use super::nbd_handshake::{Agreed, shake_hands};
 use super::nbd_reply::{Extents, Found, Request, receive};
-use super::source::Run;
+use super::source::Stretch;
 
 /// How long the server may take to answer a request: a worn disk under load, with time to spare.
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -245,13 +245,13 @@ impl Nbd {
     }
 
     /// How the bytes from `offset` on are stored.
-    pub fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
-        let Some(allocation) = self.agreed.allocation else { return Ok(Run { hole: false, length: max }) };
+    pub fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        let Some(allocation) = self.agreed.allocation else { return Ok(Stretch { hole: false, length: max }) };
         let mut seen = self.seen.lock();
         let known = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
         // Scattered changes are read sooner than the server has searched the gigabytes behind them for holes.
         if !known && max <= READ_BYTES as u64 {
-            return Ok(Run { hole: false, length: max });
+            return Ok(Stretch { hole: false, length: max });
         }
         if !known {
             let mut runs: Vec<(u64, bool)> = Vec::new();
@@ -266,7 +266,7 @@ impl Nbd {
             *seen = Seen { start: offset, runs };
         }
         let (end, hole) = seen.runs[seen.runs.partition_point(|(end, _)| *end <= offset)];
-        Ok(Run { hole, length: (end - offset).min(max) })
+        Ok(Stretch { hole, length: (end - offset).min(max) })
     }
 
     /// What was written since the mark, in whole blocks; it may be more. `None` where the server does not know.

@@ -288,7 +288,7 @@ mod tests {
     use landfall_proto::refusal::Class;
 
     use super::*;
-    use crate::image::source::Run;
+    use crate::image::source::Stretch;
     use landfall_kit::content::random_bytes;
 
     /// Every other MiB is a hole; reading fails from `fails_at` on.
@@ -314,9 +314,9 @@ mod tests {
             self.bytes.len() as u64
         }
 
-        fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+        fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
             let (stripe, rest) = (offset >> 20, (1 << 20) - (offset & 0xf_ffff));
-            Ok(Run { hole: stripe % 2 == 1, length: rest.min(max) })
+            Ok(Stretch { hole: stripe % 2 == 1, length: rest.min(max) })
         }
 
         fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

@@ -2,8 +2,9 @@
 //!
 //! The programs are always given the format, so that nothing a guest has written decides it. Everything here blocks.
 
+use std::fs::OpenOptions;
 use std::io::{self, Read};
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -11,9 +12,10 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 use serde_json::{Value, json};
 
-use super::durable::fault;
+use super::durable::{self, fault};
 use super::nbd::{self, Export, Nbd};
-use super::{Image, ImageFormat, Readable, Run, qcow2};
+use super::unchanged::Volumes;
+use super::{Image, ImageFormat, Readable, Stretch, links, qcow2};
 use crate::evidence::Evidence;
 
 /// The program that serves an image.
@@ -34,13 +36,18 @@ pub fn is_needed(path: &Path, format: ImageFormat) -> bool {
 
 /// An image as QEMU's programs take it: as JSON, in which a path stays a path. They leave it unlocked.
 pub fn file_name(path: &Path, format: ImageFormat) -> String {
+    format!("json:{}", options(path, format))
+}
+
+/// The same as a value.
+pub fn options(path: &Path, format: ImageFormat) -> Value {
     described(path, format, true)
 }
 
-fn described(path: &Path, format: ImageFormat, is_shared: bool) -> String {
+fn described(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
     let driver = if is_device(path) { "host_device" } else { "file" };
     let file = json!({ "driver": driver, "filename": path.to_string_lossy() });
-    format!("json:{}", json!({ "driver": format.word(), "force-share": is_shared, "file": file }))
+    json!({ "driver": format.word(), "force-share": is_shared, "file": file })
 }
 
 /// One of QEMU's programs cannot be run.
@@ -75,6 +82,40 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     let Some(other) = files.find(|file| Path::new(file) != path) else { return Ok(bytes) };
     let why = format!("a part of its disk is in another file, {other}");
     Err(unusable(path, format, &why).remedy(qcow2::conversion(path, format.word())))
+}
+
+/// Runs `qemu-img` with `words` before the image, and `last` after it.
+pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
+    let mut command = Command::new("qemu-img");
+    command.args(words).arg("--").arg(path).arg(last).stdin(Stdio::null());
+    let done = command.output().map_err(|error| missing("qemu-img", &error))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&done.stderr).trim().replace('\n', ": ");
+    Err(Refusal::new(Class::Failed, "image_unusable", said))
+}
+
+/// Makes an empty image that only its owner can read. Refused if there is a file of that name.
+pub(crate) fn create(image: &Image) -> Result<(), Refusal> {
+    let Image { path, format, bytes, .. } = image;
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    let file = file.map_err(|error| fault("create", path, &error))?;
+    change(&["create", "-q", "-f", format.word()], path, &bytes.to_string())
+        .inspect_err(|_| _ = durable::remove(path))?;
+    durable::sync(&file, path)?;
+    durable::sync_folder(durable::folder_of(path))
+}
+
+/// Whether an image can be made larger: it lies in plain files, in one of QEMU's own formats.
+pub(crate) fn can_grow(image: &Image) -> bool {
+    !image.format.is_foreign() && links::written(&image.path).is_ok_and(|files| files.iter().all(|file| file.is_file()))
+}
+
+/// Makes an image larger, under QEMU's lock. Repeating it is harmless.
+pub(crate) fn grow(evidence: &Evidence, image: &Image, bytes: u64) -> Result<(), Refusal> {
+    evidence.require(&image.path)?;
+    change(&["resize", "-q", "-f", image.format.word()], &image.path, &bytes.to_string())
 }
 
 /// A `qemu-nbd` with one client. It ends with that connection, so also if this process is killed.
@@ -146,7 +187,7 @@ pub(crate) struct Writable {
     path: PathBuf,
     // Dropped before the server, which ends with this connection.
     disk: Nbd,
-    _server: Closing,
+    _server: Option<Closing>,
 }
 
 struct Closing(Server);
@@ -161,12 +202,15 @@ impl Drop for Closing {
 }
 
 impl Writable {
-    pub(crate) fn open(image: &Image) -> Result<Self, Refusal> {
+    pub(crate) fn open(image: &Image, volumes: &Volumes) -> Result<Self, Refusal> {
+        if let Some(export) = volumes.export(&image.path) {
+            return Ok(Self { path: image.path.clone(), disk: Nbd::open(export, WRITE_DEADLINE)?, _server: None });
+        }
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());
-        command.arg(described(&image.path, image.format, false));
+        command.arg(format!("json:{}", described(&image.path, image.format, false)));
         let (disk, server) = Server::serve(command, image, WRITE_DEADLINE)?;
-        Ok(Self { path: image.path.clone(), disk, _server: Closing(server) })
+        Ok(Self { path: image.path.clone(), disk, _server: Some(Closing(server)) })
     }
 
     /// Writes `data` at `offset`, or `length` zeroes.
@@ -191,7 +235,7 @@ impl Readable for Writable {
         self.disk.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         self.disk.run_at(offset, max)
     }
 

@@ -25,7 +25,7 @@ use super::tree;
 
 /// How the bytes from an offset on are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct Stretch {
     /// Whether they are zeroes that need not be read.
     pub hole: bool,
     /// How far that goes, at least 1.
@@ -37,7 +37,7 @@ pub trait Readable: Sync {
     /// The size of the disk.
     fn bytes(&self) -> u64;
     /// How the bytes from `offset` on are stored, up to `max` of them; `offset` is within the disk, `max` at least 1.
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal>;
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal>;
     /// Fills `buffer` from `offset` on, which is within the disk with all of it.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal>;
 }
@@ -150,10 +150,10 @@ impl Readable for Source {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match &self.form {
             Form::Raw { file, sparse: true } => holes::run_at(file, &self.path, offset, max),
-            Form::Raw { sparse: false, .. } => Ok(Run { hole: false, length: max }),
+            Form::Raw { sparse: false, .. } => Ok(Stretch { hole: false, length: max }),
             Form::Qcow2(layers) => layers.run_at(offset, max),
             Form::View(view) | Form::Served { view, .. } => view.run_at(offset, max),
         }
@@ -194,7 +194,7 @@ mod tests {
         let source = Source::open(&image(&path, ImageFormat::Raw, 4 << 20)).unwrap();
         assert!(source.run_at(0, 4 << 20).unwrap().hole);
         assert!(!source.run_at(1 << 20, 4 << 20).unwrap().hole);
-        assert_eq!(source.run_at(3 << 20, 1 << 20).unwrap(), Run { hole: true, length: 1 << 20 });
+        assert_eq!(source.run_at(3 << 20, 1 << 20).unwrap(), Stretch { hole: true, length: 1 << 20 });
         assert_eq!(whole(&source), std::fs::read(&path).unwrap());
     }
 

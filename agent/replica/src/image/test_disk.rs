@@ -2,7 +2,7 @@
 
 use landfall_proto::Refusal;
 
-use super::source::{Readable, Run};
+use super::source::{Readable, Stretch};
 
 /// All bytes of a readable disk, holes as zeroes: by its runs, as a scan would read them.
 pub(crate) fn whole(content: &dyn Readable) -> Vec<u8> {
@@ -26,13 +26,13 @@ impl Readable for MemoryDisk {
         self.0.len() as u64
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Run, Refusal> {
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let rest = &self.0[offset as usize..(offset + max) as usize];
         let zeroes = rest.iter().take_while(|byte| **byte == 0).count() as u64;
         if zeroes >= 4096 || zeroes == max {
-            return Ok(Run { hole: true, length: zeroes });
+            return Ok(Stretch { hole: true, length: zeroes });
         }
-        Ok(Run { hole: false, length: (zeroes + 5000).min(max) })
+        Ok(Stretch { hole: false, length: (zeroes + 5000).min(max) })
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

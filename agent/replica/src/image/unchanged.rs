@@ -13,13 +13,27 @@ use rustix::fs::{Advice, Mode, OFlags, major, minor};
 use rustix::io::Errno;
 
 use super::durable::fault;
+use super::indirect::is_indirect;
+use super::nbd::{self, Export, Nbd};
 use super::qemu::is_device;
 use super::{FileStamp, links};
 use crate::evidence::IN_USE;
 
 /// The volumes that are held exclusively, so that nobody on this host mounts them. Dropping this lets them go.
 #[derive(Debug, Default)]
-pub struct Volumes(BTreeMap<PathBuf, Volume>);
+pub struct Volumes {
+    devices: BTreeMap<PathBuf, Volume>,
+    served: BTreeMap<PathBuf, Served>,
+}
+
+/// An indirect disk that its VM service keeps open.
+#[derive(Debug)]
+struct Served {
+    export: Export,
+    /// It answers only as long as that has had no gap.
+    witness: Nbd,
+    is_known: bool,
+}
 
 #[derive(Debug)]
 struct Volume {
@@ -40,10 +54,25 @@ impl Volume {
 }
 
 impl Volumes {
+    /// The indirect disk at `path` is read and written through `export`. Gives its size.
+    pub fn serve(&mut self, path: &Path, export: Export) -> Result<u64, Refusal> {
+        if let Some(served) = self.served.get(path).filter(|served| served.export == export) {
+            return Ok(served.witness.bytes());
+        }
+        let witness = Nbd::open(&export, nbd::DEADLINE)?;
+        let bytes = witness.bytes();
+        self.served.insert(path.to_owned(), Served { export, witness, is_known: false });
+        Ok(bytes)
+    }
+
+    pub(crate) fn export(&self, path: &Path) -> Option<&Export> {
+        self.served.get(path).map(|served| &served.export)
+    }
+
     /// Holds the volumes of the image at `path`. Refused if one is mounted, or part of another device.
     pub fn hold(&mut self, path: &Path) -> Result<(), Refusal> {
         for path in links::written(path)?.into_iter().filter(|path| is_device(path)) {
-            if self.0.contains_key(&path) {
+            if self.devices.contains_key(&path) {
                 continue;
             }
             let file = match rustix::fs::open(&path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -53,7 +82,7 @@ impl Volumes {
                 }
                 opened => opened.map_err(|error| fault("open", &path, &error.into()))?,
             };
-            self.0.insert(path, Volume { file: file.into(), known: None });
+            self.devices.insert(path, Volume { file: file.into(), known: None });
         }
         Ok(())
     }
@@ -61,8 +90,9 @@ impl Volumes {
     /// Records the image at `path` as it is now. Returns the stamps of its files, which outlast this process.
     pub fn record(&mut self, path: &Path) -> Result<Vec<FileStamp>, Refusal> {
         let mut stamps = Vec::new();
+        self.served.get_mut(path).into_iter().for_each(|served| served.is_known = true);
         for file in files(path)? {
-            match self.0.get_mut(&file) {
+            match self.devices.get_mut(&file) {
                 Some(volume) => volume.known = volume.writes(),
                 None => stamps.extend(FileStamp::of(&file)?),
             }
@@ -72,9 +102,13 @@ impl Volumes {
 
     /// Whether the image at `path` is certainly as it was when `stamps` were recorded.
     pub fn is_unchanged(&self, path: &Path, stamps: &[FileStamp]) -> Result<bool, Refusal> {
+        let is_unbroken = |served: &Served| served.is_known && served.witness.flush().is_ok();
+        if is_indirect(path) && !self.served.get(path).is_some_and(is_unbroken) {
+            return Ok(false);
+        }
         let mut stamps = stamps.iter();
         for file in files(path)? {
-            let is_same = match self.0.get(&file) {
+            let is_same = match self.devices.get(&file) {
                 Some(volume) => volume.known.is_some() && volume.known == volume.writes(),
                 None => FileStamp::of(&file)?.is_some_and(|now| stamps.next() == Some(&now)),
             };
@@ -87,12 +121,12 @@ impl Volumes {
 }
 
 fn files(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
-    Ok([links::written(path)?, links::bases(path)?].concat())
+    Ok(links::written(path)?.into_iter().chain(links::bases(path)?).filter(|file| !is_indirect(file)).collect())
 }
 
 /// Takes the image at `path` out of the page cache, so that the next reading shows what is on the disk.
 pub fn uncache(path: &Path) -> Result<(), Refusal> {
-    links::written(path)?.iter().try_for_each(|path| {
+    links::written(path)?.iter().filter(|file| !is_indirect(file)).try_for_each(|path| {
         let file = File::open(path).and_then(|file| file.sync_all().map(|()| file));
         let file = file.map_err(|error| fault("sync", path, &error))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| fault("read", path, &error.into()))

@@ -8,7 +8,7 @@ use landfall_proto::seam::Time;
 use landfall_store::consensus::Consensus;
 use tokio::time::timeout;
 
-use crate::decide::voters::{self, Change, Group};
+use crate::decide::cluster::voters::{self, Change, Group};
 use crate::node::Node;
 use crate::node::sight;
 

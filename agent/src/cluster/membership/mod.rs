@@ -1,4 +1,8 @@
 //! Who belongs to the cluster: enrolment, joining, certificates, the CA and the consensus group.
+//!
+//! A member is known by its key: it may return with an expired certificate, or at another address. For a rotation, the old CA
+//! signs a warrant for the new one, and both count until all members and peers have followed. A node whose data folder was
+//! restored has forgotten votes, so each node asks the others about its log when it starts (`rollback`).
 
 pub mod enrolment;
 pub mod gossiping;

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::{returning, rotation};
 use crate::cluster::owner;
-use crate::decide::renewal;
+use crate::decide::cluster::renewal;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::question;

@@ -16,7 +16,7 @@ use landfall_proto::model::{LogMark, MemberList};
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-use crate::decide::rollback::{self, Asking, Loss, ROLLED_BACK, Remembered, Verdict};
+use crate::decide::cluster::rollback::{self, Asking, Loss, ROLLED_BACK, Remembered, Verdict};
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;

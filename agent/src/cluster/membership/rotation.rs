@@ -18,7 +18,7 @@ use landfall_proto::{Class, Refusal, succession};
 use landfall_store::State;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
-use crate::decide::rotation::{self as decided, Step};
+use crate::decide::cluster::rotation::{self as decided, Step};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;

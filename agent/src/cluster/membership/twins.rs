@@ -1,4 +1,4 @@
-//! Watches incoming connections for keys that two hosts use ([`twins`](crate::decide::twins)).
+//! Watches incoming connections for keys that two hosts use ([`twins`](crate::decide::cluster::twins)).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use landfall_proto::endpoint::{Direction, Link};
 use landfall_proto::trust::Caller;
 use tokio::sync::watch;
 
-use crate::decide::twins::{ActiveLink, TWICE, Twin, Twins, remedy};
+use crate::decide::cluster::twins::{ActiveLink, TWICE, Twin, Twins, remedy};
 use crate::node::Node;
 use crate::node::admission::who;
 use landfall_api::events::Happening;

@@ -10,7 +10,7 @@ use landfall_proto::seam::Time;
 use super::without_address;
 use crate::cap_address::Hold;
 use crate::cap_address::holding::CapAddressKeeper;
-use crate::decide::cap_address;
+use crate::decide::cluster::cap_address;
 use crate::node::Node;
 use crate::node::lease::{GiveBack, Tenure};
 

@@ -17,8 +17,8 @@ use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::decide::succession::{self, Heir};
-use crate::decide::voters;
+use crate::decide::cluster::succession::{self, Heir};
+use crate::decide::cluster::voters;
 use crate::node::Node;
 use crate::node::lease::orders::Order;
 use crate::node::no_quorum::no_quorum;

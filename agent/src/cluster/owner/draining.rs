@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 use landfall_store::State;
 
 use crate::cluster::owner;
-use crate::decide::drain::{self, Tie, Use};
+use crate::decide::cluster::drain::{self, Tie, Use};
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::sight;

@@ -8,7 +8,7 @@ use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::model::Command;
 
-use crate::decide::farewell::{self, PeerNotice, REPLICA_LEFT};
+use crate::decide::cluster::farewell::{self, PeerNotice, REPLICA_LEFT};
 use crate::node::Node;
 use landfall_api::events::Happening;
 

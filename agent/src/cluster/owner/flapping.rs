@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::seam::Time;
 
-use crate::decide::flapping::{Change, Flapping, QUARANTINED, Quarantine, Quarantined};
+use crate::decide::cluster::flapping::{Change, Flapping, QUARANTINED, Quarantine, Quarantined};
 use crate::node::Node;
 use crate::node::sight;
 use landfall_api::events::Happening;

@@ -6,7 +6,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::Command;
 
-use crate::decide::levels;
+use crate::decide::cluster::levels;
 use crate::node::Node;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;

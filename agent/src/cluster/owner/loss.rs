@@ -2,6 +2,9 @@
 //!
 //! The loop never waits for an answer. If it runs late, it assumes that this machine stalled, and declares no node
 //! down.
+//!
+//! A node is probed directly and through two others. If a replica has no other copy, another node is filled from the primary after
+//! `rehome_without_copy_after`; a holder that returns first takes it back. A holder that cannot write is replaced in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +21,10 @@ use landfall_store::State;
 use tokio::sync::watch;
 
 use crate::cluster::owner::notices::Notices;
-use crate::decide::node_loss::DownSince;
-use crate::decide::node_loss::{self, Watch};
-use crate::decide::placement::{self, NodeState, PlacementRequest};
-use crate::decide::rehoming::{self, Nodes, Patience, Rehome, Unable};
+use crate::decide::cluster::node_loss::DownSince;
+use crate::decide::cluster::node_loss::{self, Watch};
+use crate::decide::cluster::rehoming::{self, Nodes, Patience, Rehome, Unable};
+use crate::decide::keep::placement::{self, NodeState, PlacementRequest};
 use crate::node::Node;
 use crate::node::assignment;
 use crate::node::peers;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::sleep;
 
-use crate::decide::standing::{self, Ballot, Hearing, Wait};
+use crate::decide::cluster::standing::{self, Ballot, Hearing, Wait};
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -40,6 +40,7 @@ pub async fn stand_when_due(node: Node) {
     // Every voter refuses its vote for a lease after its start, and so do those that were started with this one.
     let votes_from = clock.now().after(lease);
     let mut wait = None;
+    let mut has_led = false;
     let mut changes = node.consensus.watch_status();
     loop {
         let status = node.consensus.status();
@@ -51,6 +52,7 @@ pub async fn stand_when_due(node: Node) {
         if hears {
             node.exclusion.lift();
         }
+        has_led = status.is_leader || (has_led && !hears);
         let mut hearing = Hearing {
             me: node.me,
             voters: status.voters.clone(),
@@ -60,7 +62,8 @@ pub async fn stand_when_due(node: Node) {
             still: now.since(grew.1),
             answers: BTreeMap::new(),
         };
-        let quiet_from = node.consensus.heard_leader().map_or(now, |heard| heard.after(lease)).max(votes_from);
+        let heard = node.consensus.heard_leader();
+        let quiet_from = standing::quiet_from(heard, has_led, status.voters.len(), now, lease).max(votes_from);
         let ballot = Ballot::of(node.me, &status.voters, status.vote_term, node.consensus.is_behind());
         let next = || Wait::next(wait, quiet_from, ballot, now, lease, node.outside.random.u64());
         wait = (!hearing.hears).then(next);

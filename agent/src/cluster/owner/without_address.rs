@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::cap_address::AddressState;
 use crate::cluster::owner;
-use crate::decide::succession::{self, Heir};
+use crate::decide::cluster::succession::{self, Heir};
 use crate::node::Node;
 use crate::node::question;
 use landfall_api::events::Happening;

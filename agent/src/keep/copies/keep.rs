@@ -19,6 +19,7 @@ use crate::keep::replicas::{Replicas, SharedStore};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use landfall_replica::folder::{Epochs, ReplicaStore};
+use landfall_replica::image::extent;
 
 /// How long this node waits for an assignment that the holder has seen already.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -142,7 +143,11 @@ impl Kept<'_> {
 
     async fn answer(&self, store: &SharedStore, request: PassRequest) -> Result<Option<PassAnswer>, Refusal> {
         let state = self.node.state();
-        let points = self.held(&state)?.recovery_points;
+        let replica = self.held(&state)?;
+        let points = replica.recovery_points;
+        if let PassRequest::Extent(extent) = &request {
+            self.replicas.check_reserve(replica, extent::data_length(extent))?;
+        }
         let disks_at_once = state.resolved_settings().apply_disk_limit;
         let epochs = self.epochs();
         let mut guard = self.locked(store).await?;

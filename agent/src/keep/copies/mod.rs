@@ -100,7 +100,7 @@ mod tests {
     fn a_joiner_is_waited_for_from_before_it_is_proposed_until_its_own_answer() {
         let (pending, vm) = (Pending::default(), VmId(uuid::Uuid::from_u128(7)));
         let (me, joiner) = (MemberId::from_number(1), MemberId::from_number(2));
-        let mut replica = crate::decide::copies::sample();
+        let mut replica = crate::decide::keep::copies::sample();
         (replica.vm.id, replica.holder, replica.in_sync) = (vm, me, [me].into());
         assert_eq!(pending.others(Some(&replica), me), [].into());
         pending.add(vm, joiner);

@@ -8,8 +8,8 @@ use landfall_proto::message::broker::PassedOver;
 use landfall_proto::model::{Command, Replica};
 use landfall_store::State;
 
-use crate::decide::copies::{self, Ledger, Site, Step};
-use crate::decide::placement::{self, Candidate, NodeState};
+use crate::decide::keep::copies::{self, Ledger, Site, Step};
+use crate::decide::keep::placement::{self, Candidate, NodeState};
 use crate::node::Node;
 use crate::node::sight;
 use landfall_api::events::Happening;

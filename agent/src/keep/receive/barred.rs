@@ -6,7 +6,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::KEEP_OR_CANCEL;
 
-use crate::decide::health::{RETURNING, failed_return};
+use crate::decide::vms::health::{RETURNING, failed_return};
 use crate::node::Node;
 use landfall_api::shapes::Utc;
 

@@ -10,7 +10,7 @@ use landfall_proto::id::VmId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::decide::verb::no_replica;
+use crate::decide::vms::verb::no_replica;
 use crate::keep::replicas::Replicas;
 
 /// How long a choice lasts after it was made or its point was read back: enough for a commit across an election.

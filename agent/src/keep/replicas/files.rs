@@ -16,13 +16,13 @@ use serde::Serialize;
 
 use super::Replicas;
 use super::stored::{STAT_BLOCK, Stored, all_at, size_of};
-use crate::decide::leftover::{self, FileStatus, Files, Uses};
-use crate::decide::placement::is_outdated;
+use crate::decide::keep::leftover::{self, FileStatus, Files, Uses};
+use crate::decide::keep::placement::is_outdated;
 use crate::node::Node;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 use landfall_replica::image::qcow2;
-use landfall_vm::libvirt::retired_images;
+use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, ImageFormat, VmReport};
 
 /// The prefix of a VM's file after the VM has left the folder; the failover's id follows.

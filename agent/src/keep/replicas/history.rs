@@ -14,7 +14,7 @@ use landfall_store::State;
 
 use super::stored::size_of;
 use super::{Exported, Replicas};
-use crate::decide::former::stand_in;
+use crate::decide::keep::former::stand_in;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 

@@ -1,6 +1,6 @@
 //! Removes a node's leftover files of replicas that another node has taken over.
 //!
-//! `decide/leftover.rs` decides whether files may go: first on this node's applied state, and once they are due, again
+//! `decide/keep/leftover.rs` decides whether files may go: first on this node's applied state, and once they are due, again
 //! after the owner has asked a quorum. The files are set aside under the lock of the replica's folder, so that nothing
 //! opens or replaces them in between. The next sweep finishes what a crash interrupted.
 
@@ -13,7 +13,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::decide::leftover::{self, Files};
+use crate::decide::keep::leftover::{self, Files};
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Replicas;
 use super::proving::{CHECK_INTERVAL, Pace, is_busy};
-use crate::decide::points::due;
+use crate::decide::keep::points::due;
 use crate::node::blocking::blocking;
 
 /// What a slice reads of one point at most. Replication waits for a slice, which in turn pins nothing: a pin that lasted

@@ -1,4 +1,4 @@
-//! Keeps each primary within its room on this node ([`crate::decide::share`]). Everything here blocks.
+//! Keeps each primary within its room on this node ([`crate::decide::keep::share`]). Everything here blocks.
 //!
 //! A session reserves room in steps, so that folders are measured once a step and not for each extent.
 
@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use super::Replicas;
 use super::stored::size_of;
-use crate::decide::reserve;
-use crate::decide::share::{self, Limit, Room};
+use crate::decide::keep::reserve;
+use crate::decide::keep::share::{self, Limit, Room};
 use landfall_api::events::Happening;
 use landfall_replica::image::durable;
 
@@ -166,13 +166,22 @@ impl Replicas {
 
     /// The room that leaves the reserve for failovers.
     fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
-        let (free, size) = space(&self.folder(&replica.storage, replica.vm.id).ok()?)?;
+        let folder = self.folder(&replica.storage, replica.vm.id).ok()?;
+        let (free, size) = space(&folder).or_else(|| space(folder.parent()?))?;
         let kept = Some(reserve::of(state.settings_values(), size)).filter(|kept| *kept > 0)?;
         let is_beside = |vm: &VmId| state.replicas.get(vm).is_some_and(|one| one.storage == replica.storage);
         let reserved: u64 =
             self.shares.reserved.lock().iter().filter(|(vm, _)| is_beside(vm)).map(|(_, bytes)| bytes).sum();
         let bytes = free.saturating_sub(kept).saturating_sub(reserved);
         Some(Room { bytes, node: self.node.name.clone(), taken: 0, limit: Limit::Reserve(kept) })
+    }
+
+    /// Refuses `bytes` more for a second copy of `replica` if they would take of the reserve.
+    pub(crate) fn check_reserve(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
+        match self.before_reserve(&self.node.state(), replica).filter(|room| room.bytes < bytes) {
+            Some(room) => Err(self.no_room(replica.vm.id, &room)),
+            None => Ok(()),
+        }
     }
 
     /// The room at each storage location that can be measured.

@@ -9,7 +9,7 @@ use landfall_proto::message::control::{Point, PointState};
 use parking_lot::Mutex;
 
 use super::Replicas;
-use crate::decide::dating::Sighting;
+use crate::decide::keep::dating::Sighting;
 
 /// The listed points of each open replica, oldest first.
 #[derive(Clone, Debug, Default)]

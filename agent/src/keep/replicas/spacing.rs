@@ -1,5 +1,5 @@
 //! Which change sets stay as points: the settings, the holder's clock and what is listed, brought to
-//! `decide/points.rs`.
+//! `decide/keep/points.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use parking_lot::Mutex;
 
-use crate::decide::points;
+use crate::decide::keep::points;
 use crate::node::Node;
 use landfall_replica::folder::Manifest;
 

@@ -11,7 +11,7 @@ use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
 use super::chosen::Chosen;
-use crate::decide::take_over;
+use crate::decide::keep::take_over;
 use crate::node::Node;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;

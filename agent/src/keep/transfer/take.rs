@@ -68,6 +68,9 @@ impl Copying<'_> {
         let vm = replica.vm.id;
         let state = node.state();
         let holder = data_target(&state, replica.holder).ok_or_else(|| Refusal::not_found("node", "the holder"))?;
+        if self.purpose == Purpose::Join {
+            replicas.check_reserve(replica, 1)?;
+        }
         replicas.close(vm).await;
         let began = node.outside.clock.now();
         let mut copy = Copy { session: node.calls.open(&holder, Alpn::Data, STALL).await? };

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Owner;
 use super::bar::Bar;
-use crate::decide::lease;
+use crate::decide::cluster::lease;
 use crate::node::no_quorum::no_quorum;
 
 /// How long an owner tries to begin an owner change: enough for the rest of its first lease, and for a lagging node or

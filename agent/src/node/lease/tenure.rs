@@ -1,7 +1,7 @@
 //! Owning the CAP: the claim, the lease, and giving it up.
 //!
 //! The consensus leader commits a claim whose position is the term, and from then on holds the lease of
-//! [`crate::decide::lease`]. Being leader is no authority: everything that acts for the CAP asks [`Owner::acting`],
+//! [`crate::decide::cluster::lease`]. Being leader is no authority: everything that acts for the CAP asks [`Owner::acting`],
 //! which reads the clock. A witness that wins an election only lets a data node catch up and then stands back.
 //!
 //! An owner always stops acting through `Owner::step_down`. That releases what it holds as the owner ([`GiveBack`])
@@ -23,10 +23,10 @@ use tokio::time::{sleep, timeout};
 
 use super::bar::ElectionBars;
 use super::orders::{self, Order, Orders};
-use crate::decide::lease;
+use crate::decide::cluster::lease;
 
 /// How often the owner proves with a small commit that its own disk still takes writes: the lease proves the network
-/// only. The commit says how far everybody's log is, for [`crate::decide::rollback`].
+/// only. The commit says how far everybody's log is, for [`crate::decide::cluster::rollback`].
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long one thing may take to be given back: an address is dropped by one message to the kernel.

@@ -8,7 +8,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
-use landfall_proto::message::site::{JobAnswer, JobRequest};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
@@ -44,10 +44,11 @@ pub async fn export(parts: &Parts, vm: &VmSelector, request: BranchExport) -> Re
     let files = if member == parts.node.me {
         parts.replicas.export_branch(vm, id, request.dir).await?
     } else {
-        let asked = question::job(JobRequest::ExportBranch(Form, vm, id, request.dir.to_string_lossy().into_owned()));
+        let asked =
+            question::member(MemberRequest::ExportBranch(Form, vm, id, request.dir.to_string_lossy().into_owned()));
         let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
         match asked.ask_member(&parts.node, member, deadline, "node_unreachable").await? {
-            JobAnswer::Notes(_, files) => files,
+            MemberAnswer::Notes(_, files) => files,
             _ => return Err(mismatched(status.node.as_str())),
         }
     };
@@ -96,7 +97,7 @@ impl Kept {
         if self.member == parts.node.me {
             return parts.replicas.begin_from(vm, self.id, run).await;
         }
-        let asked = question::job(JobRequest::BeginFrom(Form, vm, self.id, run));
+        let asked = question::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
         asked.ask_member(&parts.node, self.member, BEGIN_DEADLINE, "node_unreachable").await.map(drop)
     }
 }

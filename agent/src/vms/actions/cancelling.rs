@@ -4,7 +4,7 @@ use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::verb::no_failover;
+use crate::decide::vms::verb::no_failover;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{figures, name};
 use landfall_api::shapes::failover::FailoverPlan;
@@ -19,7 +19,7 @@ pub(crate) fn back_or_gone(node: &NodeName, vm: VmId) -> String {
 
 /// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers.
 pub(crate) async fn prepare(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     vm: VmId,
     force: bool,
@@ -36,7 +36,7 @@ pub(crate) async fn prepare(
     }
     let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover(vm))?;
     let node = name(state, promotion.holder);
-    let answers = figures(control, promotion.holder, vm).await.is_some();
+    let answers = figures(parts, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
         plan.steps.push("stop the VM, keep what it wrote as a branch for a week, and continue replication".to_owned());

@@ -18,14 +18,14 @@ const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// What would be removed, and where.
 pub(crate) async fn prepare(
-    control: &Parts,
+    parts: &Parts,
     vm: VmId,
     branch: Option<&str>,
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(control, vm, id).await?;
-    plan.node = Some(name(&control.node.state(), keeper));
+    let keeper = keeper(parts, vm, id).await?;
+    plan.node = Some(name(&parts.node.state(), keeper));
     plan.steps.push(format!(
         "remove branch {id} with everything that was written in it; there is no other copy of this data"
     ));
@@ -33,10 +33,10 @@ pub(crate) async fn prepare(
 }
 
 /// Removes a branch.
-pub(crate) async fn discard(control: &Parts, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
+pub(crate) async fn discard(parts: &Parts, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(control, vm, id).await?;
-    if ask(control, keeper, vm, id, false).await? {
+    let keeper = keeper(parts, vm, id).await?;
+    if ask(parts, keeper, vm, id, false).await? {
         return Ok(());
     }
     Err(unknown(id))
@@ -55,10 +55,10 @@ pub(super) fn unknown(id: PromotionId) -> Refusal {
 }
 
 /// The node that keeps it.
-async fn keeper(control: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
-    let state = control.node.state();
+async fn keeper(parts: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
+    let state = parts.node.state();
     for member in state.members.values().filter(|member| !member.witness) {
-        if ask(control, member.id, vm, id, true).await.unwrap_or(false) {
+        if ask(parts, member.id, vm, id, true).await.unwrap_or(false) {
             return Ok(member.id);
         }
     }
@@ -66,12 +66,12 @@ async fn keeper(control: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, 
 }
 
 /// Whether a node has removed the branch; with `look`, only whether it has it.
-async fn ask(control: &Parts, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
-    if member == control.node.me {
-        return control.replicas.drop_branch(vm, id, look).await;
+async fn ask(parts: &Parts, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
+    if member == parts.node.me {
+        return parts.replicas.drop_branch(vm, id, look).await;
     }
     let deadline = if look { CHECK_DEADLINE } else { REMOVE_DEADLINE };
-    match question::drop_branch(vm, id, look).ask_member(&control.node, member, deadline, "node_unreachable").await {
+    match question::drop_branch(vm, id, look).ask_member(&parts.node, member, deadline, "node_unreachable").await {
         Err(refusal) if refusal.class == Class::NotFound => Ok(false),
         answer => answer.map(|()| true),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::site::{JobAnswer, JobRequest};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PointName, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -20,7 +20,7 @@ use super::network;
 use super::planned;
 use super::proofs::START_FIRST_SECONDS;
 use crate::decide::failover::loss;
-use crate::decide::verb::{self, Choice, no_replica};
+use crate::decide::vms::verb::{self, Choice, no_replica};
 use crate::failover::rehearsal;
 use crate::node::question;
 use crate::vms::parts::Parts;
@@ -31,7 +31,7 @@ use crate::vms::status::reports::if_down;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_vm::libvirt::replicas::launching::Starter;
+use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 
 mod effect;
@@ -64,57 +64,57 @@ impl Prepared {
 }
 
 /// One verb.
-pub async fn verb(control: &Parts, vm: &VmSelector, mut request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-    let id = resolve(&control.node, vm).await?;
-    let branch = branches::choose(control, id, &mut request).await?;
+pub async fn verb(parts: &Parts, vm: &VmSelector, mut request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
+    let id = resolve(&parts.node, vm).await?;
+    let branch = branches::choose(parts, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
-        request.point = choose_newest(control, id, request.action, request.force).await;
+        request.point = held_point(parts, id, request.action, request.force).await;
     }
-    let mut prepared = prepare(control, id, &request).await;
+    let mut prepared = prepare(parts, id, &request).await;
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.step());
-        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&control.node.state(), id)).err());
+        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&parts.node.state(), id)).err());
     }
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
         for blocker in blockers {
-            plan.blockers.push(advised(control, id, request.action, blocker).await.into());
+            plan.blockers.push(advised(parts, id, request.action, blocker).await.into());
         }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    match carry_out(control, id, &request, prepared, branch).await {
-        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(control, id).await))),
-        Err(refusal) => Err(advised(control, id, request.action, refusal).await),
+    match carry_out(parts, id, &request, prepared, branch).await {
+        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(parts, id).await))),
+        Err(refusal) => Err(advised(parts, id, request.action, refusal).await),
     }
 }
 
 /// The newest point, which its holder keeps for this failover, if the primary may send meanwhile. `None` also if the
 /// holder is silent, busy or of an older version: the failover then takes what is listed.
-pub(crate) async fn choose_newest(control: &Parts, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
+pub(crate) async fn held_point(parts: &Parts, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
     let is_sent_to = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
-    let state = control.node.state();
+    let state = parts.node.state();
     let holder = state.replicas.get(&vm).filter(|_| is_sent_to && !state.vm(vm).is_pinned())?.holder;
-    if holder == control.node.me {
-        return timeout(CHOOSE_DEADLINE, control.replicas.choose_newest(vm)).await.ok()?.ok();
+    if holder == parts.node.me {
+        return timeout(CHOOSE_DEADLINE, parts.replicas.choose_newest(vm)).await.ok()?.ok();
     }
-    match question::job(JobRequest::Choose(vm)).answer_of(&control.node, holder, CHOOSE_DEADLINE).await? {
-        JobAnswer::Chosen(sequence) => Some(sequence),
+    match question::member(MemberRequest::Choose(vm)).answer_of(&parts.node, holder, CHOOSE_DEADLINE).await? {
+        MemberAnswer::Chosen(sequence) => Some(sequence),
         _ => None,
     }
 }
 
 /// The refusal of a verb at the wrong site, or of the wrong kind, gets the VM's next step as its remedy.
-async fn advised(control: &Parts, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
-    if !verb::is_misplaced(&control.node.state().vm(vm), action, &refusal) {
+async fn advised(parts: &Parts, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
+    if !verb::is_misplaced(&parts.node.state().vm(vm), action, &refusal) {
         return refusal;
     }
-    let Some(remedy) = if_down(control, vm).await else { return refusal };
+    let Some(remedy) = if_down(parts, vm).await else { return refusal };
     let otherwise = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
     refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
 }
 
 async fn carry_out(
-    control: &Parts,
+    parts: &Parts,
     id: VmId,
     request: &FailoverRequest,
     prepared: Prepared,
@@ -123,31 +123,31 @@ async fn carry_out(
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
-    let discards = request.action == FailoverAction::Cancel && control.node.state().vm(id).is_failed_over();
+    let discards = request.action == FailoverAction::Cancel && parts.node.state().vm(id).is_failed_over();
     confirm(request, &prepared.plan.name, discards)?;
     if request.action == FailoverAction::Discard {
-        return super::discarding::discard(control, id, request.branch.as_deref()).await;
+        return super::discarding::discard(parts, id, request.branch.as_deref()).await;
     }
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(control, id, member, point, request).await?;
+        sound::prove(parts, id, member, point, request).await?;
     }
     // Read the state again: the verification may have moved the replica to another node.
-    let state = control.node.state();
+    let state = parts.node.state();
     let (step, instead) = history::step(&state, id, request.action, &prepared)?;
     if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
     {
         branch.refuse_elsewhere(id, prepared.node(&state, id))?;
-        branch.begin(control, id, *run).await?;
+        branch.begin(parts, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
-        super::resolving::ask_to_give_up(control, &state, id).await?;
+        super::resolving::ask_to_give_up(parts, &state, id).await?;
     }
     let plain = Command::Failover { vm: id, step: Box::new(step.clone()) };
-    control.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
+    parts.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
     let message = format!("{}: {}", prepared.plan.name, said(request.action));
-    control.node.events.record(Happening::info("failover", message).vm(id).node(&control.node.name));
+    parts.node.events.record(Happening::info("failover", message).vm(id).node(&parts.node.name));
     if let Some(wait) = request.wait_seconds {
-        effect::wait(control, id, &step, wait).await?;
+        effect::wait(parts, id, &step, wait).await?;
     }
     Ok(())
 }
@@ -190,7 +190,7 @@ fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Re
 }
 
 /// A plan with nothing in it yet.
-fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
+fn blank(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
     let plan = FailoverPlan {
         uuid: vm,
         name: state.vm(vm).spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
@@ -207,7 +207,7 @@ fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) ->
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    let choice = Choice::new(PromotionId(control.node.outside.random.u128()), request.keep, request.force);
+    let choice = Choice::new(PromotionId(parts.node.outside.random.u128()), request.keep, request.force);
     Prepared {
         plan,
         blockers: Vec::new(),
@@ -220,9 +220,9 @@ fn blank(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest) ->
 }
 
 /// Checks everything that a verb depends on.
-async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
-    let state = control.node.state();
-    let mut prepared = blank(control, &state, vm, request);
+async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
+    let state = parts.node.state();
+    let mut prepared = blank(parts, &state, vm, request);
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
         let remedy = "give --point only for a test or an unplanned failover";
@@ -230,33 +230,33 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
     }
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
-            prepare_replica(control, &state, vm, request, &mut prepared).await;
+            prepare_replica(parts, &state, vm, request, &mut prepared).await;
             let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
-                primary::ask(control, &state, replica, request.force, &mut prepared).await;
+                primary::ask(parts, &state, replica, request.force, &mut prepared).await;
                 prepared.choice.if_died.take_if(|_| state.level < Level(4));
             }
         }
         FailoverAction::Planned => {
             let Prepared { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
-            planned::prepare_there(control, &state, vm, plan, blockers).await;
+            planned::prepare_there(parts, &state, vm, plan, blockers).await;
             if request.dry_run && blockers.is_empty() {
-                plan.warnings.extend(rehearsal::there(&control.node, &state, vm).await);
+                plan.warnings.extend(rehearsal::there(&parts.node, &state, vm).await);
             }
         }
         FailoverAction::Reverse => {
-            super::resolving::prepare_reverse(control, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
+            super::resolving::prepare_reverse(parts, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
         FailoverAction::Resolve if verb::resolves_the_right(&state.vm(vm)) => {
-            super::rights::prepare(control, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
+            super::rights::prepare(parts, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
-            let blocked = super::resolving::prepare(control, &state, vm, request, &mut prepared.plan).await;
+            let blocked = super::resolving::prepare(parts, &state, vm, request, &mut prepared.plan).await;
             prepared.blockers.extend(blocked.err());
         }
         FailoverAction::Discard => {
-            let gone = super::discarding::prepare(control, vm, request.branch.as_deref(), &mut prepared.plan);
+            let gone = super::discarding::prepare(parts, vm, request.branch.as_deref(), &mut prepared.plan);
             prepared.blockers.extend(gone.await.err());
         }
         FailoverAction::StopTest => {
@@ -266,7 +266,7 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
             prepared.plan.steps.push("remove every other recovery point of the replica".to_owned());
         }
         FailoverAction::Cancel => {
-            let blocked = super::cancelling::prepare(control, &state, vm, request.force, &mut prepared.plan).await;
+            let blocked = super::cancelling::prepare(parts, &state, vm, request.force, &mut prepared.plan).await;
             prepared.blockers.extend(blocked.err());
         }
     }
@@ -281,9 +281,9 @@ async fn prepare(control: &Parts, vm: VmId, request: &FailoverRequest) -> Prepar
     prepared
 }
 
-async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
+async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
     if history::is_meant(state, vm, request) {
-        let blocked = history::prepare(control, state, vm, request, prepared).await;
+        let blocked = history::prepare(parts, state, vm, request, prepared).await;
         return prepared.blockers.extend(blocked.err());
     }
     let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
@@ -296,11 +296,11 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
     prepared.blockers.extend(at_rest(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
         if request.dry_run {
-            prepared.plan.warnings.extend(rehearsal::here(&control.node, replica).await);
+            prepared.plan.warnings.extend(rehearsal::here(&parts.node, replica).await);
         }
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
-    match release::holder_of(control, state, replica).await {
+    match release::holder_of(parts, state, replica).await {
         Ok(holder) => {
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
@@ -308,10 +308,10 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
-                    choose(control, &holder.points, point, prepared);
+                    choose(parts, &holder.points, point, prepared);
                     prepared.is_recovery |= newest(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
-                        sound::plan(control, state, replica, &holder, point, request, prepared).await;
+                        sound::plan(parts, state, replica, &holder, point, request, prepared).await;
                     } else {
                         judge(state, replica, point, request, prepared);
                     }
@@ -324,32 +324,32 @@ async fn prepare_replica(control: &Parts, state: &State, vm: VmId, request: &Fai
 }
 
 /// All that stands in the way of a verb.
-pub(crate) async fn blockers(control: &Parts, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
-    Box::pin(prepare(control, vm, request)).await.blockers
+pub(crate) async fn blockers(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
+    Box::pin(prepare(parts, vm, request)).await.blockers
 }
 
 /// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already, and
 /// what is committed in its place for a VM that is at this site.
 pub(crate) async fn step_of_run(
-    control: &Parts,
+    parts: &Parts,
     vm: VmId,
     request: &FailoverRequest,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
-    let state = control.node.state();
-    let mut prepared = blank(control, &state, vm, request);
-    prepare_replica(control, &state, vm, request, &mut prepared).await;
+    let state = parts.node.state();
+    let mut prepared = blank(parts, &state, vm, request);
+    prepare_replica(parts, &state, vm, request, &mut prepared).await;
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(control, vm, member, point, request).await?;
+        sound::prove(parts, vm, member, point, request).await?;
     }
-    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(control, site, &mut prepared));
-    history::step(&control.node.state(), vm, request.action, &prepared)
+    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(parts, site, &mut prepared));
+    history::step(&parts.node.state(), vm, request.action, &prepared)
 }
 
-fn choose(control: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
-    prepared.choice.loss = loss(points, point, control.node.outside.clock.wall().0);
+fn choose(parts: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
+    prepared.choice.loss = loss(points, point, parts.node.outside.clock.wall().0);
     prepared.plan.point = Some(point.sequence);
     prepared.plan.taken_at = Some(point.taken_at.into());
     prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));

@@ -6,7 +6,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::network::{Origin, Planned, plan, planned};
+use crate::decide::failover::network::{Origin, Planned, plan, planned};
 use crate::node::Node;
 use crate::vms::status::census::resolve;
 use landfall_api::events::Happening;

@@ -19,46 +19,46 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Pauses a VM at this side.
-pub async fn pause(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(control, vm).await?;
-    control.node.proposer.commit(Command::Pause(id)).await?;
-    record_event(control, id, "replication_paused", "is paused on this side");
-    show(control, &id.into()).await
+pub async fn pause(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(parts, vm).await?;
+    parts.node.proposer.commit(Command::Pause(id)).await?;
+    record_event(parts, id, "replication_paused", "is paused on this side");
+    show(parts, &id.into()).await
 }
 
 /// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
 /// that wait.
-pub async fn resume(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(control, vm).await?;
-    let node = &control.node;
+pub async fn resume(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(parts, vm).await?;
+    let node = &parts.node;
     node.proposer.commit(Command::Resume(id)).await?;
-    record_event(control, id, "replication_resumed", "is resumed on this side");
+    record_event(parts, id, "replication_resumed", "is resumed on this side");
     let state = node.state();
     if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
         let (tasks, node) = (node.tasks.clone(), node.clone());
         tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, question::resumed(id)).await });
     }
-    show(control, &id.into()).await
+    show(parts, &id.into()).await
 }
 
 /// Has the sender compare both sides before it sends anything more.
-pub async fn resync(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(control, vm).await?;
-    control.node.proposer.commit(Command::Resync(id)).await?;
-    record_event(control, id, "resync_asked", "will be compared with its replica");
-    show(control, &id.into()).await
+pub async fn resync(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(parts, vm).await?;
+    parts.node.proposer.commit(Command::Resync(id)).await?;
+    record_event(parts, id, "resync_asked", "will be compared with its replica");
+    show(parts, &id.into()).await
 }
 
 /// Has the sender count from zero.
-pub async fn reset_statistics(control: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(control, vm).await?;
-    let (node, state) = (&control.node, control.node.state());
+pub async fn reset_statistics(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(parts, vm).await?;
+    let (node, state) = (&parts.node, parts.node.state());
     let sender = state.primaries.get(&id).and_then(|primary| primary.sender);
     let sender = sender.ok_or_else(|| {
         Refusal::new(Class::Failed, "no_sender", "no node of this cluster sends the VM now").field("vm")
     })?;
     if sender == node.me {
-        control.senders.reset_statistics(id)?;
+        parts.senders.reset_statistics(id)?;
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
         question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
@@ -67,20 +67,20 @@ pub async fn reset_statistics(control: &Parts, vm: &VmSelector) -> Result<VmDeta
                 .remedy("`landfall node list` shows its state")
         })??;
     }
-    record_event(control, id, "statistics_reset", "has new statistics, which start at zero");
-    show(control, &id.into()).await
+    record_event(parts, id, "statistics_reset", "has new statistics, which start at zero");
+    show(parts, &id.into()).await
 }
 
-pub(crate) fn record_event(control: &Parts, vm: VmId, kind: &'static str, what: &str) {
-    let node = &control.node;
+pub(crate) fn record_event(parts: &Parts, vm: VmId, kind: &'static str, what: &str) {
+    let node = &parts.node;
     let named = committed_names(&node.state()).remove(&vm).unwrap_or_default();
     node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));
 }
 
 /// The VM, which is replicated at either side.
-async fn replicated(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    let id = resolve(&control.node, vm).await?;
-    let state = control.node.state();
+async fn replicated(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = resolve(&parts.node, vm).await?;
+    let state = parts.node.state();
     if state.primaries.contains(&id) || state.replicas.contains(&id) {
         return Ok(id);
     }
@@ -90,9 +90,9 @@ async fn replicated(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
 }
 
 /// The VM, which must be a primary of this cluster.
-pub(crate) async fn sent_from_here(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    let id = replicated(control, vm).await?;
-    match control.node.state().replicas.get(&id) {
+pub(crate) async fn sent_from_here(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = replicated(parts, vm).await?;
+    match parts.node.state().replicas.get(&id) {
         None => Ok(id),
         Some(replica) => Err(Refusal::new(Class::Refused, "is_replica_here", format!("{vm} is a replica here"))
             .field("vm")

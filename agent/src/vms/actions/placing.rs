@@ -17,6 +17,9 @@ use landfall_api::shapes::vm::{PassedOver, VmEnable};
 /// How long the replica's cluster may take.
 const PLACE_DEADLINE: Duration = Duration::from_secs(20);
 
+/// How long it may take to say what has become of a request that it has not answered.
+const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
+
 /// The first level that can describe images.
 const SAYS_IMAGES: Level = Level(2);
 
@@ -38,27 +41,43 @@ fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
 
 /// Finds a node for the replica of `vm`, whose images are `images`.
 pub(crate) async fn place(
-    control: &Parts,
+    parts: &Parts,
     request: &VmEnable,
     vm: &VmSpec,
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
+    let silent = match ask(parts, request, vm, images).await {
+        Err(silent) if silent.code == "broker_unreachable" => silent,
+        answer => return answer,
+    };
+    // The broker answers only once the VM service has registered the replica.
+    let state = parts.node.state();
+    let Some(peer) = state.peers.get(&request.to) else { return Err(silent) };
+    let broker = BrokerClient::new(parts.node.calls.clone(), request.to.clone(), peer.list.dialled().collect());
+    let Ok(at) = broker.locate_newest(vm.id, LOCATE_DEADLINE).await else { return Err(silent) };
+    let message =
+        format!("{} answers, but the VM service of {} has not registered the replica in time", request.to, at.node);
+    Err(Refusal { message, ..silent }
+        .remedy("`landfall node list` there shows the state of that service; then try again"))
+}
+
+async fn ask(parts: &Parts, request: &VmEnable, vm: &VmSpec, images: &[LocalImage]) -> Result<Location, Refusal> {
     let VmEnable { to, frequency_seconds: frequency, recovery_points, take_over, .. } = request;
     let recovery_points = recovery_points.get();
     if *take_over {
-        return control.senders.take_over(to, vm, *frequency, recovery_points).await;
+        return parts.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
-    let state = control.node.state();
+    let state = parts.node.state();
     let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= SAYS_IMAGES);
     let (Some(peer), Some(allocated)) = (peer, allocated(vm, images)) else {
-        return control.senders.place(to, vm, *frequency, recovery_points).await;
+        return parts.senders.place(to, vm, *frequency, recovery_points).await;
     };
-    let broker = BrokerClient::new(control.node.calls.clone(), to.clone(), peer.list.dialled().collect());
-    let (frequency, lineage) = (*frequency, state.lineage(vm.id));
+    let broker = BrokerClient::new(parts.node.calls.clone(), to.clone(), peer.list.dialled().collect());
+    let (frequency, lineage) = (*frequency, state.lineage_for(vm.id, to));
     let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
     let (at, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
     let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-    control.placements.record(&state, vm.id, reasons);
+    parts.placements.record(&state, vm.id, reasons);
     Ok(at)
 }
 

@@ -16,7 +16,7 @@ use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_vm::instant::Note;
-use landfall_vm::libvirt::replicas::launching::Starter;
+use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
@@ -60,16 +60,16 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
 
 /// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
 pub(crate) async fn prepare_there(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     vm: VmId,
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let node = &control.node;
+    let node = &parts.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
     if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
-        let remedy = if_down(control, vm).await.unwrap_or_default();
+        let remedy = if_down(parts, vm).await.unwrap_or_default();
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }

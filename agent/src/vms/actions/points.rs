@@ -8,11 +8,12 @@ use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigure
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
-use crate::decide::dating::name_of;
-use crate::decide::verb::no_replica;
+use crate::decide::keep::dating::name_of;
+use crate::decide::vms::verb::no_replica;
 use crate::node::question;
 use crate::vms::parts::Parts;
-use crate::vms::status::census::{copies, name, newest, replica_at, resolve};
+use crate::vms::peer::release;
+use crate::vms::status::census::{copies, name, newest, resolve};
 use crate::vms::status::history;
 use landfall_api::shapes::point::{
     ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
@@ -24,29 +25,29 @@ use landfall_api::shapes::wait::WaitSeconds;
 pub(super) const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
-pub async fn list(control: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-    let id = resolve_any(control, vm).await?;
-    if !control.node.state().replicas.contains(&id) {
-        return list_former(control, id).await;
+pub async fn list(parts: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
+    let id = resolve_any(parts, vm).await?;
+    if !parts.node.state().replicas.contains(&id) {
+        return list_former(parts, id).await;
     }
-    let (id, member, holder) = holder_of(control, &id.into(), None).await?;
+    let (id, member, holder) = points_of(parts, &id.into(), None).await?;
     match &holder.fault {
         // With a fault, an empty list would mislead: the points exist, or existed.
         Some(fault) if holder.points.is_empty() => Err(Refusal::new(Class::Failed, "replica_unusable", fault.clone())
             .remedy(
                 "correct the fault on the node that receives the replica; `landfall vm locate VM` shows this node",
             )),
-        _ => Ok(who_has(control, member, id, holder.points).await),
+        _ => Ok(who_has(parts, member, id, holder.points).await),
     }
 }
 
 /// Records for each point which nodes list it and where it is damaged, from the answers of the nodes that have a copy.
-async fn who_has(control: &Parts, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
-    let state = control.node.state();
+async fn who_has(parts: &Parts, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
+    let state = parts.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
     let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
-        reported.extend(copies(control, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
+        reported.extend(copies(parts, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
         reported.insert(receiver, points.clone());
     }
     let show = |mut point: Point| {
@@ -72,17 +73,17 @@ fn is_same(other: &Point, point: &Point) -> bool {
 }
 
 /// A VM whose replication has ended is known only by its UUID.
-pub(crate) async fn resolve_any(control: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    match (resolve(&control.node, vm).await, vm.to_string().parse()) {
-        (Err(_), Ok(id)) if !history::former(control, id).await.is_empty() => Ok(id),
+pub(crate) async fn resolve_any(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
+    match (resolve(&parts.node, vm).await, vm.to_string().parse()) {
+        (Err(_), Ok(id)) if !history::former(parts, id).await.is_empty() => Ok(id),
         (resolved, _) => resolved,
     }
 }
 
 /// The points that former replicas have left on any node.
-async fn list_former(control: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
-    let (state, mut all) = (control.node.state(), Vec::<PointStatus>::new());
-    for (replica, points) in history::former(control, vm).await {
+async fn list_former(parts: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
+    let (state, mut all) = (parts.node.state(), Vec::<PointStatus>::new());
+    for (replica, points) in history::former(parts, vm).await {
         for point in points {
             let kept_at = state.site.kept_as(vm, name_of(&point)).map(|kept| kept.at.into());
             let is_damaged = point.state == PointState::Damaged;
@@ -99,25 +100,20 @@ async fn list_former(control: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refu
 }
 
 /// The VM, the node that has its points, and what that says of them. Without a replica it is a node that has `asked`.
-async fn holder_of(
-    control: &Parts,
+async fn points_of(
+    parts: &Parts,
     vm: &VmSelector,
     asked: Option<u64>,
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
-    let (id, state) = (resolve_any(control, vm).await?, control.node.state());
+    let (id, state) = (resolve_any(parts, vm).await?, parts.node.state());
     let Some(replica) = state.replicas.get(&id) else {
-        let (former, points) = history::former_with(control, id, asked).await?;
+        let (former, points) = history::former_with(parts, id, asked).await?;
         let (received, branches) = (Default::default(), Vec::new());
         let figures = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
         return Ok((id, former.holder, figures));
     };
     let member = replica.receiver();
-    let holder = replica_at(control, member, id).await.ok_or_else(|| {
-        let node = name(&state, member);
-        Refusal::new(Class::Unreachable, "holder_unreachable", format!("{node}, which receives it, does not answer"))
-            .remedy("start that node again, because it has the points; `landfall node list` shows its state")
-    })?;
-    Ok((id, member, holder))
+    Ok((id, member, release::points_at(parts, &state, member, id).await?))
 }
 
 /// The requested point; by default the newest that can be restored.
@@ -136,12 +132,12 @@ fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
 /// Does `work` with the replica, its holder and the point `asked`. By default that is the newest, and its successor if
 /// a change set has replaced it before `work` could read it.
 pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
-    control: &Parts,
+    parts: &Parts,
     vm: &VmSelector,
     asked: Option<u64>,
     work: impl Fn(VmId, MemberId, Point) -> F,
 ) -> Result<T, Refusal> {
-    let (mut id, mut member, mut holder) = holder_of(control, vm, asked).await?;
+    let (mut id, mut member, mut holder) = points_of(parts, vm, asked).await?;
     loop {
         let point = point_of(&holder.points, asked)?.clone();
         let sequence = point.sequence;
@@ -150,7 +146,7 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
             Err(refusal) if asked.is_none() && is_gone(&refusal) => refusal,
             done => return done,
         };
-        (id, member, holder) = holder_of(control, vm, asked).await?;
+        (id, member, holder) = points_of(parts, vm, asked).await?;
         if holder.points.iter().any(|point| point.sequence == sequence) {
             return Err(refusal);
         }
@@ -158,18 +154,18 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
 }
 
 /// Writes the disks of a point as raw images on the node that holds it.
-pub async fn export(control: &Parts, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
-    with_point(control, vm, request.point, |id, member, point| export_at(control, id, member, point, &request)).await
+pub async fn export(parts: &Parts, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
+    with_point(parts, vm, request.point, |id, member, point| export_at(parts, id, member, point, &request)).await
 }
 
 async fn export_at(
-    control: &Parts,
+    parts: &Parts,
     id: VmId,
     member: MemberId,
     point: Point,
     request: &PointExport,
 ) -> Result<PointExported, Refusal> {
-    let node = &control.node;
+    let node = &parts.node;
     let folder =
         request.dir.to_str().map(str::to_owned).ok_or_else(|| {
             Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")
@@ -177,7 +173,7 @@ async fn export_at(
     let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
 
     let files = if member == node.me {
-        let exported = timeout(deadline, control.replicas.export(id, Some(point.sequence), request.dir.clone()));
+        let exported = timeout(deadline, parts.replicas.export(id, Some(point.sequence), request.dir.clone()));
         exported.await.map_err(|_| slow_export())??.files
     } else {
         question::export(id, point.sequence, folder).ask_member(node, member, deadline, "holder_unreachable").await?
@@ -194,9 +190,9 @@ async fn export_at(
 }
 
 /// Which bytes differ between two points, as the node that holds them finds.
-pub async fn diff(control: &Parts, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
-    let node = &control.node;
-    let (id, member, holder) = holder_of(control, vm, Some(request.from)).await?;
+pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
+    let node = &parts.node;
+    let (id, member, holder) = points_of(parts, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {
         let remedy = format!("list at most {DIFFERENCE_RANGES_MAX} ranges; further ranges are only counted");
@@ -211,7 +207,7 @@ pub async fn diff(control: &Parts, vm: &VmSelector, request: PointDiff) -> Resul
         }
     }
     let disks = if member == node.me {
-        control.replicas.difference(id, from, to, limit).await?
+        parts.replicas.difference(id, from, to, limit).await?
     } else {
         let question = question::difference(id, from, to, limit);
         question.ask_member(node, member, EXPORT_DEADLINE, "holder_unreachable").await?

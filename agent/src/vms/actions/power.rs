@@ -21,8 +21,8 @@ use crate::vms::status::reports::if_down;
 const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
 /// Starts or stops a VM on the node that has it.
-pub(crate) async fn set(control: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
-    let node = &control.node;
+pub(crate) async fn set(parts: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+    let node = &parts.node;
     let (id, state) = (resolve(node, vm).await?, node.state());
     let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
         Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
@@ -40,7 +40,7 @@ pub(crate) async fn set(control: &Parts, vm: &VmSelector, on: bool) -> Result<Ve
     match places.as_slice() {
         [(member, local)] => Ok(vec![set_at(node, member, local, on).await?]),
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
-            refused("vm_is_replica", "is a replica in this cluster", if_down(control, id).await.unwrap_or_default())
+            refused("vm_is_replica", "is a replica in this cluster", if_down(parts, id).await.unwrap_or_default())
         }
         [] => refused("no_node", "is on no node that answers", "`landfall node list` shows which is down".to_owned()),
         several => {

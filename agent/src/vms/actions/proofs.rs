@@ -26,13 +26,13 @@ const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
 const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
-pub async fn verify(control: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
+pub async fn verify(parts: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
     let wait = request.wait_seconds;
-    with_point(control, vm, request.point, |id, member, point| verify_copies(control, id, member, point, wait)).await
+    with_point(parts, vm, request.point, |id, member, point| verify_copies(parts, id, member, point, wait)).await
 }
 
 async fn verify_copies(
-    control: &Parts,
+    parts: &Parts,
     id: VmId,
     member: MemberId,
     point: Point,
@@ -47,11 +47,11 @@ async fn verify_copies(
         .field("point")
         .remedy("`landfall point list VM` shows the nodes that have it"));
     }
-    let state = control.node.state();
+    let state = parts.node.state();
     let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
-    let there = join_all(others.iter().map(|other| prove(control, id, *other, point.sequence, wait)));
-    let (figures, there) = tokio::join!(prove(control, id, member, point.sequence, wait), there);
+    let there = join_all(others.iter().map(|other| prove(parts, id, *other, point.sequence, wait)));
+    let (figures, there) = tokio::join!(prove(parts, id, member, point.sequence, wait), there);
     let figures = figures?;
     refuse_unread(&figures, wait)?;
     refuse_damage(&name(&state, member), &figures)?;
@@ -112,7 +112,7 @@ fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
 
 /// Lets `member` read a point back, and waits until it is through, or `wait` is over; says how far it is.
 pub(crate) async fn prove(
-    control: &Parts,
+    parts: &Parts,
     vm: VmId,
     member: MemberId,
     point: u64,
@@ -121,9 +121,9 @@ pub(crate) async fn prove(
     let deadline = wait.map(|wait| Instant::now() + wait.duration());
     let mut begin = true;
     loop {
-        let figures = match ask(control, vm, member, point, begin).await {
+        let figures = match ask(parts, vm, member, point, begin).await {
             // A node remembers one reading of a VM, and its weekly one may have followed ours since we last asked.
-            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(control, vm, member, point, true).await?,
+            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(parts, vm, member, point, true).await?,
             figures => figures?,
         };
         if is_read(&figures) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -134,10 +134,10 @@ pub(crate) async fn prove(
     }
 }
 
-async fn ask(control: &Parts, vm: VmId, member: MemberId, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
-    let node = &control.node;
+async fn ask(parts: &Parts, vm: VmId, member: MemberId, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
+    let node = &parts.node;
     if member == node.me {
-        return Box::pin(control.replicas.prove(vm, Some(point), begin)).await;
+        return Box::pin(parts.replicas.prove(vm, Some(point), begin)).await;
     }
     question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, "holder_unreachable").await
 }
@@ -149,9 +149,9 @@ const FAILOVER_SECONDS: u64 = 45;
 pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
 /// How much of the point that a failed-over VM runs from is read back, as long as that goes on.
-pub(crate) async fn percent_behind(control: &Parts, vm: &VmRecord<'_>) -> Option<u8> {
+pub(crate) async fn percent_behind(parts: &Parts, vm: &VmRecord<'_>) -> Option<u8> {
     let promotion = vm.promotion?;
-    let asked = ask(control, vm.id, promotion.holder, promotion.point.sequence, false);
+    let asked = ask(parts, vm.id, promotion.holder, promotion.point.sequence, false);
     let figures = timeout(PERCENT_DEADLINE, asked).await.ok()?.ok().filter(|figures| !is_read(figures))?;
     u8::try_from(figures.read_bytes.saturating_mul(100) / figures.bytes.max(1)).ok().map(|percent| percent.min(99))
 }
@@ -159,7 +159,7 @@ pub(crate) async fn percent_behind(control: &Parts, vm: &VmRecord<'_>) -> Option
 /// Reads the chosen point back before anything is begun from it. A damaged one is refused.
 /// With `may_start_first` the reading goes on behind the VM after some seconds, unless the files were touched.
 pub(crate) async fn before_failover(
-    control: &Parts,
+    parts: &Parts,
     vm: VmId,
     member: MemberId,
     point: &Point,
@@ -167,13 +167,13 @@ pub(crate) async fn before_failover(
     may_start_first: bool,
 ) -> Result<(), Refusal> {
     if may_start_first {
-        let figures = prove(control, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
+        let figures = prove(parts, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
         if is_read(&figures) || !figures.touched.0 {
             return figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)));
         }
     }
     let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_SECONDS), Ok)?;
-    let figures = prove(control, vm, member, point.sequence, Some(wait)).await?;
+    let figures = prove(parts, vm, member, point.sequence, Some(wait)).await?;
     refuse_unread(&figures, Some(wait)).map_err(|refusal| {
         refusal.remedy(
             "verification continues automatically: repeat the command later, or start immediately with \

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::{Form, Since};
+use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
-use landfall_store::state::check_start;
+use landfall_store::state::{FormerOptions, check_start};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::placing;
 use crate::cluster::owner::farewells;
-use crate::decide::farewell::{PeerNotice, REPLICA_LEFT};
+use crate::decide::cluster::farewell::{PeerNotice, REPLICA_LEFT};
+use crate::decide::send::disk_size::needs_a_person;
 use crate::node::Node;
 use crate::node::assignment;
 use crate::node::levels::check_frequency;
@@ -27,7 +29,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_vm::service::{fault_beside_untracked, fault_without};
+use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 
 /// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
@@ -39,13 +41,13 @@ const MEASURE_WAIT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the replica is received: of a replica here, or of a primary by what its CAP answers.
-pub async fn locate(control: &Parts, vm: &VmSelector) -> Result<VmLocation, Refusal> {
-    let node = &control.node;
+pub async fn locate(parts: &Parts, vm: &VmSelector) -> Result<VmLocation, Refusal> {
+    let node = &parts.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let at = match (state.replicas.get(&id), state.primaries.get(&id)) {
         (Some(replica), _) => assignment::location(&state, replica)?,
-        (None, Some(primary)) => control.senders.locate(primary).await?,
+        (None, Some(primary)) => parts.senders.locate(primary).await?,
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
                 .field("vm")
@@ -56,8 +58,8 @@ pub async fn locate(control: &Parts, vm: &VmSelector) -> Result<VmLocation, Refu
 }
 
 /// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
-pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
-    let node = &control.node;
+pub async fn enable(parts: &Parts, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
+    let node = &parts.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     if let Some(primary) = state.primaries.get(&id) {
@@ -90,9 +92,31 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
     check_frequency(node, &request.to, request.frequency_seconds)?;
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
+    let placed = begin(parts, &host, &local, &request).await?;
+    // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
+    drop(timeout(CLAIM_WAIT, begun(parts, id)).await);
+    if let Some(wait) = request.wait_seconds {
+        first_point(parts, id, wait).await?;
+    }
+    let mut detail = show(parts, &VmSelector::from(id)).await?;
+    detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
+    detail.status.epoch.get_or_insert(placed.epoch);
+    detail.notes.extend(state.former_options(id).and_then(|former| not_as_before(former, &request)));
+    Ok(detail)
+}
+
+/// Places the replica of a VM that `host` has, and commits its replication.
+pub(crate) async fn begin(
+    parts: &Parts,
+    host: &NodeName,
+    local: &LocalVm,
+    request: &VmEnable,
+) -> Result<Location, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    let id = local.vm.id;
     let replicated = without(&local.vm, &request.exclude)?;
-    let images = places::images(control, &host, id).await;
-    let placed = placing::place(control, &request, &replicated, &images).await?;
+    let images = places::images(parts, host, id).await;
+    let placed = placing::place(parts, request, &replicated, &images).await?;
     let formats = Since(placing::formats(state.level, &replicated, &images));
     let command = Command::Enable {
         vm: Box::new(replicated),
@@ -100,27 +124,35 @@ pub async fn enable(control: &Parts, vm: &VmSelector, request: VmEnable) -> Resu
         frequency: request.frequency_seconds,
         recovery_points: request.recovery_points.get(),
         starts_at: request.start_at.map(|start| start.0),
-        limit: request.limit,
+        limit: request.limit.clone(),
         excluded: request.exclude.clone(),
         formats,
     };
     node.proposer.commit(command).await?;
     let message = format!("{} replicates to {}, where {} receives it", local.vm.name, request.to, placed.node);
     node.events.record(Happening::info("replication_enabled", message).vm(id).node(&placed.node));
-    // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
-    drop(timeout(CLAIM_WAIT, begun(control, id)).await);
-    if let Some(wait) = request.wait_seconds {
-        first_point(control, id, wait).await?;
-    }
-    let mut detail = show(control, &VmSelector::from(id)).await?;
-    detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
-    detail.status.epoch.get_or_insert(placed.epoch);
-    Ok(detail)
+    Ok(placed)
+}
+
+/// What an earlier replication of the VM had, and `request` lacks. Its order, port and limit come back by themselves.
+fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
+    let points = (former.recovery_points > request.recovery_points.get())
+        .then(|| format!("--recovery-points {}", former.recovery_points));
+    let disks = former.excluded.iter().filter(|disk| !request.exclude.contains(disk));
+    let options: Vec<String> = points.into_iter().chain(disks.map(|disk| format!("--exclude {disk}"))).collect();
+    let remedy = "`landfall vm set` changes the points; an exclusion needs `landfall vm disable` first";
+    (!options.is_empty())
+        .then(|| format!("its earlier replication had {}, and this one has not; {remedy}", options.join(" ")))
 }
 
 /// The VM as a live node reports it, without a fault of a replicated disk, and that node. Waits for a newly found VM,
 /// whose images are inspected in the background.
-async fn measured(node: &Node, vm: &VmSelector, id: VmId, request: &VmEnable) -> Result<(NodeName, LocalVm), Refusal> {
+pub(crate) async fn measured(
+    node: &Node,
+    vm: &VmSelector,
+    id: VmId,
+    request: &VmEnable,
+) -> Result<(NodeName, LocalVm), Refusal> {
     if request.untracked && request.frequency_seconds != Frequency::QuarterHour {
         let seconds = u32::from(request.frequency_seconds).to_string();
         return Err(Refusal::invalid("frequency", &seconds, "use 900 with --untracked: each cycle reads whole disks"));
@@ -133,7 +165,9 @@ async fn measured(node: &Node, vm: &VmSelector, id: VmId, request: &VmEnable) ->
             Refusal::new(Class::NotFound, "not_found", format!("no live node of this cluster has the VM {vm}"))
                 .field("vm")
         })?;
-        match &fault_of(report.fault.clone(), &request.exclude) {
+        let fault =
+            fault_beside_encrypted(report.fault.clone(), &request.exclude, request.decrypted.then_some(&report.vm));
+        match &fault_of(fault, &request.exclude) {
             None => return Ok((host, report)),
             Some(fault) if Code::of(fault) == Some(Code::NotMeasured) && Instant::now() < deadline => {
                 sleep(CHECK_INTERVAL).await;
@@ -158,25 +192,28 @@ fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
 }
 
 /// Waits until a node sends the VM and says so, or it is not replicated any more.
-async fn begun(control: &Parts, vm: VmId) {
+async fn begun(parts: &Parts, vm: VmId) {
     loop {
-        let state = control.node.state();
+        let state = parts.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return };
-        if primary_status(control, &state, primary, false).await.1.is_some() {
+        if primary_status(parts, &state, primary, false).await.1.is_some() {
             return;
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn first_point(control: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(), Refusal> {
+async fn first_point(parts: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     loop {
-        let state = control.node.state();
+        let state = parts.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
-        let (status, sender) = primary_status(control, &state, primary, false).await;
-        if sender.is_some_and(|sender| sender.acknowledged.is_some()) {
+        let (status, sender) = primary_status(parts, &state, primary, false).await;
+        if sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some()) {
             return Ok(());
+        }
+        if let Some(fault) = sender.and_then(|sender| sender.fault).filter(needs_a_person) {
+            return Err(Refusal { message: format!("replication is enabled, but {}", fault.message), ..fault });
         }
         if Instant::now() >= deadline {
             let why =
@@ -188,15 +225,15 @@ async fn first_point(control: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(),
 }
 
 /// Ends the replication of a VM.
-pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
-    let node = &control.node;
+pub async fn disable(parts: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
+    let node = &parts.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let mut named = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
     if let Some(primary) = state.primaries.get(&id) {
         let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
-        let answer = control.senders.give_up(primary).await;
+        let answer = parts.senders.give_up(primary).await;
         let notice = farewells::record_answer(node, id, &primary.to, at, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let waits = node.state().farewells.contains(&(id, primary.to.clone()));
@@ -209,11 +246,11 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
             node.events.record(Happening::warning(REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
-    } else if let Some(detach) = super::resolving::detaching(control, &state, id).await? {
+    } else if let Some(detach) = super::resolving::detaching(parts, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
-    } else if state.site.protection.is_some() {
+    } else if state.site.protection.is_some() || state.guests().next().is_some() {
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
         named = vm.to_string();
     } else {
@@ -224,8 +261,8 @@ pub async fn disable(control: &Parts, vm: &VmSelector) -> Result<VmDisabled, Ref
 }
 
 /// Hands a replica to another node of this cluster.
-pub async fn transfer(control: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-    let node = &control.node;
+pub async fn transfer(parts: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+    let node = &parts.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let replica = state.replicas.get(&id).ok_or_else(|| {

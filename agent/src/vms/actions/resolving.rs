@@ -3,12 +3,12 @@
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
-use landfall_proto::model::{FailoverStep, PromotionState, Side};
+use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
 
-use crate::decide::verb::no_choice;
+use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
 use crate::node::peers;
 use crate::node::question;
@@ -27,7 +27,7 @@ fn nothing(vm: VmId) -> Refusal {
 
 /// Everything that stands in the way of replicating the other way, here and at the other cluster.
 pub(crate) async fn prepare_reverse(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     vm: VmId,
     plan: &mut FailoverPlan,
@@ -57,7 +57,7 @@ pub(crate) async fn prepare_reverse(
     if promotion.state == PromotionState::Reversing {
         plan.warnings.push("its replication is already being reversed".to_owned());
     }
-    match ask_to_keep(&control.node, state, vm, promotion, true).await {
+    match ask_to_keep(&parts.node, state, vm, promotion, true).await {
         Ok(there) => blockers.extend(
             there
                 .into_iter()
@@ -76,7 +76,7 @@ pub(crate) async fn prepare_reverse(
 
 /// What choosing a branch would do.
 pub(crate) async fn prepare(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
@@ -87,7 +87,7 @@ pub(crate) async fn prepare(
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
             if keep == Side::Here && !state.is_recovered(vm) {
-                refuse_if_suspected(control, state, vm, &rival.from).await?;
+                refuse_if_suspected(parts, state, vm, &rival.from).await?;
             }
             match keep {
                 Side::Here => &[
@@ -102,7 +102,7 @@ pub(crate) async fn prepare(
             plan.node = Some(name(state, promotion.holder));
             if request.dry_run && keep == Side::Here {
                 // The other site must answer, and must not have chosen its own branch.
-                let blockers = ask_to_keep(&control.node, state, vm, promotion, true).await?;
+                let blockers = ask_to_keep(&parts.node, state, vm, promotion, true).await?;
                 let stops = |one: &Refusal| {
                     matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary" | ONLY_FROM_AWAY)
                 };
@@ -128,9 +128,9 @@ pub(crate) async fn prepare(
 
 /// Refuses to choose this site's branch if the other site says that it would not drop its own. If that site is silent
 /// now, it refuses later, and the choice is open again.
-async fn refuse_if_suspected(control: &Parts, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
+async fn refuse_if_suspected(parts: &Parts, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
-    match peers::first_answer(&control.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
+    match peers::first_answer(&parts.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
         Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
         _ => Ok(()),
     }
@@ -138,7 +138,7 @@ async fn refuse_if_suspected(control: &Parts, state: &State, vm: VmId, other: &F
 
 /// The step that ends for good the replication of a VM that is failed over to this cluster; `None` for any other VM.
 /// Refused while the other cluster reports that it has the VM too, because then there is a better way.
-pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
+pub(crate) async fn detaching(parts: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
         return Ok(None);
     };
@@ -146,7 +146,7 @@ pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Resul
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(Ok(_)) = peers::first_answer(&control.node, peer, &question::runs(vm)).await
+        && let Ok(Ok(_)) = peers::first_answer(&parts.node, peer, &question::runs(vm)).await
     {
         let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, "other_site_answers", message)
@@ -157,12 +157,22 @@ pub(crate) async fn detaching(control: &Parts, state: &State, vm: VmId) -> Resul
 }
 
 /// If this cluster runs the branch that is kept, asks the other cluster to commit that decision.
-pub(crate) async fn ask_to_give_up(control: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
+pub(crate) async fn ask_to_give_up(parts: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
-    peers::first_answer(&control.node, peer, &question::branch(vm, id, parent, point)).await??;
-    peers::first_answer(&control.node, peer, &question::give_up(vm, id)).await?
+    give_up_at(parts, peer, vm, (id, parent, point)).await
+}
+
+/// Asks `peer` to stop its old copy of `vm` for good, because the `branch` is kept.
+pub(crate) async fn give_up_at(
+    parts: &Parts,
+    peer: &Peer,
+    vm: VmId,
+    (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
+) -> Result<(), Refusal> {
+    peers::first_answer(&parts.node, peer, &question::branch(vm, id, parent, point)).await??;
+    peers::first_answer(&parts.node, peer, &question::give_up(vm, id)).await?
 }

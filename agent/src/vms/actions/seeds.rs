@@ -19,16 +19,16 @@ use landfall_api::shapes::wait::WaitSeconds;
 const SEED_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// Writes or takes a seed.
-pub async fn seed(control: &Parts, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
-    let node = &control.node;
+pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
+    let node = &parts.node;
     let id = resolve(node, vm).await?;
     let import = request.action == SeedAction::Import;
-    let member = if import { receiver(control, id, vm)? } else { host(control, id, vm).await? };
+    let member = if import { receiver(parts, id, vm)? } else { host(parts, id, vm).await? };
     let folder = request.dir.to_str().map(str::to_owned);
     let folder = folder
         .ok_or_else(|| Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8"))?;
     let deadline = request.wait_seconds.map_or(SEED_DEADLINE, WaitSeconds::duration);
-    let (taken_at, files) = done(control, member, id, folder, import, deadline).await?;
+    let (taken_at, files) = done(parts, member, id, folder, import, deadline).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
         let path = request.dir.join(format!("{target}.raw"));
         Some(ExportedFile { target: target.parse().ok()?, path, bytes, root: root.into() })
@@ -41,16 +41,16 @@ pub async fn seed(control: &Parts, vm: &VmSelector, request: SeedRequest) -> Res
 type Files = Vec<(String, u64, Root)>;
 
 async fn done(
-    control: &Parts,
+    parts: &Parts,
     member: MemberId,
     vm: VmId,
     folder: String,
     import: bool,
     deadline: Duration,
 ) -> Result<(UnixMillis, Files), Refusal> {
-    let node = &control.node;
+    let node = &parts.node;
     if member == node.me {
-        let seeded = timeout(deadline, seed::here(node, &control.replicas, vm, folder.into(), import)).await;
+        let seeded = timeout(deadline, seed::here(node, &parts.replicas, vm, folder.into(), import)).await;
         let seed = seeded.map_err(|_| {
             Refusal::new(Class::Failed, "timed_out", "the seed was not finished in time").field("wait_seconds")
         })??;
@@ -60,8 +60,8 @@ async fn done(
 }
 
 /// The node that receives the replica.
-fn receiver(control: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
-    let state = control.node.state();
+fn receiver(parts: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+    let state = parts.node.state();
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
         Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm}")).field("vm").remedy(
             "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
@@ -71,9 +71,9 @@ fn receiver(control: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refu
 }
 
 /// The node that has the VM.
-async fn host(control: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
-    let state = control.node.state();
-    let census = census(&control.node).await;
+async fn host(parts: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+    let state = parts.node.state();
+    let census = census(&parts.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
     found.map(|member| member.id).ok_or_else(|| {
         Refusal::new(Class::NotFound, "not_found", format!("no live node of this cluster has the VM {vm}"))

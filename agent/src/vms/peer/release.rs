@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
 use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
-use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, Primary, PromotionId, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -36,16 +36,16 @@ pub struct RightRequest {
 }
 
 /// Answers `from`, as its certificate proved it.
-pub async fn answer(control: &Parts, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
-    match carry_out(control, from, asked).await {
+pub async fn answer(parts: &Parts, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
+    match carry_out(parts, from, asked).await {
         Ok(answer) => answer,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
+async fn carry_out(parts: &Parts, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
     let RightRequest { vm, id, order, point, wish } = asked;
-    let node = &control.node;
+    let node = &parts.node;
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
         Refusal::new(Class::NotFound, "no_replica", format!("this cluster has no replica of {vm} for {from}"))
@@ -57,7 +57,7 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<
     let standing = state.hand_off(vm, from, id, order);
     // With an obstacle the VM would run nowhere, so its own cluster must start it again.
     let obstacle = match taking && standing == HandOff::Open {
-        true => obstacle(control, &state, replica).await,
+        true => obstacle(parts, &state, replica).await,
         false => None,
     };
     let step = match wish {
@@ -65,7 +65,7 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: RightRequest) -> Result<
         // A decline is final, whatever content is here, even none.
         HandOffRequest::Take if standing == HandOff::Declined => return Ok(ControlAnswer::HandOff(standing)),
         HandOffRequest::Take if obstacle.is_none() => {
-            let point = present(&holder_of(control, &state, replica).await?, point)?;
+            let point = present(&holder_of(parts, &state, replica).await?, point)?;
             FailoverStep::Take { epoch: replica.epoch, id, order, from: from.clone(), point }
         }
         HandOffRequest::Take | HandOffRequest::Decline => FailoverStep::Decline { id, order, from: from.clone() },
@@ -98,9 +98,14 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
 }
 
 /// What the holder of a replica knows of it.
-pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
-    replica_at(control, replica.holder, replica.vm.id).await.ok_or_else(|| {
-        let message = format!("{}, which holds it, does not answer", name(state, replica.holder));
+pub async fn holder_of(parts: &Parts, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
+    points_at(parts, state, replica.holder, replica.vm.id).await
+}
+
+/// What `member`, which has the points of `vm`, knows of them.
+pub async fn points_at(parts: &Parts, state: &State, member: MemberId, vm: VmId) -> Result<HolderFigures, Refusal> {
+    replica_at(parts, member, vm).await.ok_or_else(|| {
+        let message = format!("{}, which holds it, does not answer", name(state, member));
         Refusal::new(Class::Unreachable, "holder_unreachable", message)
             .remedy("start that node again, because it has the points; `landfall node list` shows its state")
     })
@@ -108,36 +113,34 @@ pub async fn holder_of(control: &Parts, state: &State, replica: &Replica) -> Res
 
 /// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` if it does not answer.
 pub async fn run_figures(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     member: MemberId,
     vm: VmId,
 ) -> Result<Option<RunFigures>, Refusal> {
-    if member == control.node.me {
-        return Ok(control.failover.figures_now(vm).await);
+    if member == parts.node.me {
+        return Ok(parts.failover.figures_now(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let silent = || Refusal::new(Class::Unreachable, "node_silent", format!("{} does not answer", name()));
-    question::run(vm).answer_of(&control.node, member, ASK_DEADLINE).await.ok_or_else(silent)
+    question::run(vm).answer_of(&parts.node, member, ASK_DEADLINE).await.ok_or_else(silent)
 }
 
 /// What keeps a replica from being started where it is held. A test shows that it can be, though perhaps without
 /// something that it needs.
-pub async fn obstacle(control: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
+pub async fn obstacle(parts: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let fault = run_figures(control, state, replica.holder, vm).await.ok()??.fault;
+    let fault = run_figures(parts, state, replica.holder, vm).await.ok()??.fault;
     fault.filter(|fault| state.vm(vm).test.is_none() || fault.code == MISSING_AT_REPLICA)
 }
 
 /// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.
-async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
+async fn replica_runs(parts: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
-        return obstacle(control, state, replica)
-            .await
-            .map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
+        return obstacle(parts, state, replica).await.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
-    let Ok(Some(figures)) = run_figures(control, state, promotion.holder, vm).await else {
+    let Ok(Some(figures)) = run_figures(parts, state, promotion.holder, vm).await else {
         return ControlAnswer::Runs(None);
     };
     match not_running(replica, promotion, &figures) {
@@ -147,13 +150,14 @@ async fn replica_runs(control: &Parts, state: &State, replica: &Replica) -> Cont
 }
 
 /// Whether the VM, replicated between `from` and this cluster, runs here: `None` if that is not known.
-pub async fn runs(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
-    let node = &control.node;
+pub async fn runs(parts: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
+    let node = &parts.node;
     let state = node.state();
     if let Some(replica) = state.replicas.get(&vm).filter(|replica| replica.primary == *from) {
-        return replica_runs(control, &state, replica).await;
+        return replica_runs(parts, &state, replica).await;
     }
-    let Some(primary) = state.primaries.get(&vm).filter(|primary| primary.to == *from) else {
+    let may_ask = |primary: &&Primary| primary.to == *from || state.has_idle_replica(vm, from);
+    let Some(primary) = state.primaries.get(&vm).filter(may_ask) else {
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     if state.vm(vm).is_released() {

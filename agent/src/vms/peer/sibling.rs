@@ -3,19 +3,23 @@
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
-    Command, FailoverStep, HandOff, PointName, PromotionId, PromotionState, Return, Rival, Side,
+    Command, FailoverStep, HandOff, HistoryStep, PointName, PromotionId, PromotionState, Return, Rival, Side,
 };
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::keep_what_runs_at;
 
 use super::release;
+use crate::decide::keep::placement::{self, PlacementRequest};
+use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
 use crate::failover::divergence::{obey, stands};
+use crate::node::sight;
 use crate::vms::parts::Parts;
+use crate::vms::status::census::absent;
 use landfall_api::events::Happening;
 
-async fn commit(control: &Parts, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    obey(&control.node, vm, step).await
+async fn commit(parts: &Parts, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+    obey(&parts.node, vm, step).await
 }
 
 /// What the cluster that runs a VM asks of this one.
@@ -33,19 +37,22 @@ pub struct ReturnRequest {
 
 /// `from` runs the VM and asks this cluster to keep a replica. Answers with all obstacles; none if the replica is kept,
 /// or could be.
-pub async fn retain_replica(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
-    match carry_out(control, from, asked).await {
+pub async fn retain_replica(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
+    match carry_out(parts, from, asked).await {
         Ok(blockers) => ControlAnswer::Return { blockers },
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
+async fn carry_out(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
     let ReturnRequest { vm, back, parent, check } = asked;
-    let state = control.node.state();
+    let state = parts.node.state();
     let kept = state.replicas.get(&vm).is_some_and(|replica| replica.primary == *from);
     if kept && state.lineage(vm) == Some(back.id) {
         return Ok(Vec::new());
+    }
+    if state.level >= HISTORY_SINCE && state.may_be_gone(vm) && absent(&parts.node, &[vm]).await == Some(vec![vm]) {
+        return take_first_copy(parts, from, asked).await;
     }
     let mut blockers = state.return_blockers(vm, back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);
@@ -53,11 +60,11 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result
         if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
             return Ok(vec![suspect]);
         }
-        match release::runs(control, from, vm).await {
+        match release::runs(parts, from, vm).await {
             // The order comes from where the VM runs, and nothing runs here: this branch gives way to it.
             ControlAnswer::Runs(Some(false)) => {
                 if !check && blockers.len() == 1 {
-                    give_way(control, from, asked).await?;
+                    give_way(parts, from, asked).await?;
                 } else {
                     blockers.retain(|blocker| !not_yielded(blocker));
                 }
@@ -73,9 +80,35 @@ async fn carry_out(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result
     if check || !blockers.is_empty() {
         return Ok(blockers);
     }
-    commit(control, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
+    commit(parts, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
     let message = format!("{from} runs VM {vm}: this cluster keeps its replica on the node that has its disks");
-    control.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&control.node.name));
+    parts.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&parts.node.name));
+    Ok(Vec::new())
+}
+
+/// No node has the old copy, so the replica begins empty.
+async fn take_first_copy(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
+    let ReturnRequest { vm, back, parent, check } = asked;
+    let (node, state) = (&parts.node, parts.node.state());
+    let blockers = state.empty_return_blockers(vm, back.id, parent, from);
+    if check || !blockers.is_empty() {
+        return Ok(blockers);
+    }
+    let disks = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks);
+    let request = PlacementRequest {
+        storage: state.permit(from)?.storage,
+        bytes: disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
+        // What its thin disks take is known only where they are.
+        allocated: Some(0),
+        except: None,
+        even_quarantined: false,
+    };
+    let seed = sight::draw(&state, vm, "landfall first copy after a failover");
+    let (holder, passed_over) = placement::choose(&sight::candidates(node, vm), &request, seed);
+    let holder = holder.ok_or_else(|| placement::no_node(&passed_over))?;
+    node.proposer.commit(command_of(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder })).await?;
+    let message = format!("{from} runs VM {vm}, whose old copy no node has: this cluster gets a first copy");
+    node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&node.name));
     Ok(Vec::new())
 }
 
@@ -86,8 +119,12 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
             .remedy(keep_what_runs_at(from));
     }
     let has_it = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
-    let node = has_it.map_or_else(|| "NODE".to_owned(), |member| member.node.to_string());
     let cap = state.cap().map_or_else(|| "its cluster".to_owned(), ToString::to_string);
+    let Some(node) = has_it.map(|member| &member.node) else {
+        return Refusal::new(Class::Refused, "primary_unknown", format!("no node that answers has VM {vm} there"))
+            .field("vm")
+            .remedy(format!("`landfall vm show {vm}` at {cap} says what is known of it"));
+    };
     let message = format!("the node that has VM {vm} there does not answer");
     Refusal::new(Class::Refused, "primary_unknown", message).field("vm").remedy(format!(
         "start {node} again; if it is lost for good, run `landfall node remove {node}` at {cap}, then repeat this \
@@ -96,11 +133,11 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
 }
 
 /// Decides that the other branch is kept. The node that has the VM makes sure that it is off, and gives up the right.
-async fn give_way(control: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
+async fn give_way(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
     let ReturnRequest { vm, back, parent, .. } = asked;
     let rival = rival(from, back.id, parent, back.point);
-    commit(control, vm, FailoverStep::Branch(Box::new(rival))).await?;
-    commit(control, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
+    commit(parts, vm, FailoverStep::Branch(Box::new(rival))).await?;
+    commit(parts, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
 }
 
 fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
@@ -109,14 +146,14 @@ fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: Point
 
 /// `from` runs a branch of a VM of this cluster.
 pub async fn branch(
-    control: &Parts,
+    parts: &Parts,
     from: &Fqdn,
     vm: VmId,
     id: PromotionId,
     parent: Option<PromotionId>,
     point: PointName,
 ) -> ControlAnswer {
-    let state = control.node.state();
+    let state = parts.node.state();
     if state.vm(vm).rival.is_some_and(|known| known.id == id) {
         return ControlAnswer::Done;
     }
@@ -124,11 +161,11 @@ pub async fn branch(
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     let name = primary.vm.name.clone();
-    match commit(control, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
+    match commit(parts, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
         Ok(()) => {
             let message = format!("{from} runs {name} since a failover without this cluster: the VM has two branches");
-            let event = Happening::critical("failover_branch", message).vm(vm).node(&control.node.name);
-            control.node.events.record(event);
+            let event = Happening::critical("failover_branch", message).vm(vm).node(&parts.node.name);
+            parts.node.events.record(event);
             ControlAnswer::Done
         }
         Err(refusal) => ControlAnswer::Refused(refusal),
@@ -136,24 +173,24 @@ pub async fn branch(
 }
 
 /// The branch that this cluster runs of a VM of `from`, if it does.
-pub fn branch_of(control: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
-    let state = control.node.state();
+pub fn branch_of(parts: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
+    let state = parts.node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
     let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| stands(promotion));
     ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
 }
 
 /// `from` keeps its own branch of the VM, or only asks what became of this cluster's: `Declined` once that is over.
-pub async fn abandon(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
-    match became(&control.node.state(), from, vm, id, look) {
+pub async fn abandon(parts: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
+    match became(&parts.node.state(), from, vm, id, look) {
         // This answer is final, so it must not rest on local state, which may be older than the branch.
-        HandOff::Declined => match control.node.proposer.commit(Command::Probe).await {
-            Ok(_) => ControlAnswer::HandOff(became(&control.node.state(), from, vm, id, look)),
+        HandOff::Declined => match parts.node.proposer.commit(Command::Probe).await {
+            Ok(_) => ControlAnswer::HandOff(became(&parts.node.state(), from, vm, id, look)),
             Err(refusal) => ControlAnswer::Refused(refusal),
         },
         HandOff::Open if !look => {
             let step = FailoverStep::Abandon { id, decided_there: true };
-            let committed = commit(control, vm, step).await;
+            let committed = commit(parts, vm, step).await;
             committed.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::HandOff(HandOff::Taken))
         }
         stands => ControlAnswer::HandOff(stands),
@@ -164,7 +201,8 @@ pub async fn abandon(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, lo
 fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
         // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
-        let stands = state.primaries.contains(&vm) || (look && state.lineage(vm) == Some(id));
+        let is_its = state.lineage(vm) == Some(id) || state.old_copy_at(vm, from).is_some_and(|old| old.back.id == id);
+        let stands = state.has_vm_itself(vm) || (look && is_its);
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
@@ -175,13 +213,13 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
 }
 
 /// `from` runs the branch that is kept: this cluster's gives way.
-pub async fn give_up(control: &Parts, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
-    let state = control.node.state();
+pub async fn give_up(parts: &Parts, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
+    let state = parts.node.state();
     let named = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
     if !named {
         return ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string()));
     }
-    match commit(control, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
+    match commit(parts, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
         Ok(()) => ControlAnswer::Done,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }

@@ -16,6 +16,7 @@ use crate::gossip::programs;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::question::Question;
+use crate::node::sight;
 use crate::node::targets::control_target;
 use crate::node::vm_list;
 use crate::vms::parts::Parts;
@@ -86,6 +87,20 @@ pub(crate) async fn census(node: &Node) -> Census {
     Census { local }
 }
 
+/// Those of `vms` that no node has; `None` unless every node and its VM service answer.
+pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
+    let state = node.state();
+    let mut hosts = sight::candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
+    // A service whose folder is not mounted lists nothing.
+    if hosts.any(|host| host.vm_service_fault.is_some()) {
+        return None;
+    }
+    let asked = state.members.values().filter(|member| !member.witness).map(|member| of_node(node, member));
+    let listed: Vec<Vec<LocalVm>> = join_all(asked).await.into_iter().collect::<Option<_>>()?;
+    let present: BTreeSet<VmId> = listed.iter().flatten().map(|local| local.vm.id).collect();
+    Some(vms.iter().copied().filter(|vm| !present.contains(vm)).collect())
+}
+
 /// Finds the VM that a request names. Every node is asked for a name: a VM that was recreated under its old name
 /// differs from the replicated one, and Landfall does not guess which is meant.
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
@@ -133,19 +148,19 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
 }
 
 /// What `member` knows of `vm`; `None` if it does not answer.
-pub(crate) async fn figures(control: &Parts, member: MemberId, vm: VmId) -> Option<Figures> {
-    let node = &control.node;
+pub(crate) async fn figures(parts: &Parts, member: MemberId, vm: VmId) -> Option<Figures> {
+    let node = &parts.node;
     if member == node.me {
-        return Some(control.figures(vm).await);
+        return Some(parts.figures(vm).await);
     }
     question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
 }
 
 /// What `member` has of the replica of `vm`; `None` if it does not answer. A busy node is not called silent.
-pub(crate) async fn replica_at(control: &Parts, member: MemberId, vm: VmId) -> Option<HolderFigures> {
-    let node = &control.node;
+pub(crate) async fn replica_at(parts: &Parts, member: MemberId, vm: VmId) -> Option<HolderFigures> {
+    let node = &parts.node;
     if member == node.me {
-        return control.replicas.figures(vm).await;
+        return parts.replicas.figures(vm).await;
     }
     let (question, mut view) = (question::figures(vm), node.view.clone());
     let missed = async {
@@ -161,17 +176,17 @@ pub(crate) async fn replica_at(control: &Parts, member: MemberId, vm: VmId) -> O
 
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
 /// and answer.
-pub(crate) async fn copies(control: &Parts, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
-    let all = figures_of_copies(control, replica).await.into_iter();
+pub(crate) async fn copies(parts: &Parts, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = figures_of_copies(parts, replica).await.into_iter();
     all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
 }
 
 /// All that those nodes say of it.
-pub(crate) async fn figures_of_copies(control: &Parts, replica: &Replica) -> Vec<(MemberId, Figures)> {
-    let view = control.node.view.borrow().clone();
-    let up = |member: MemberId| member == control.node.me || view.get(&member).is_some_and(|seen| seen.live);
+pub(crate) async fn figures_of_copies(parts: &Parts, replica: &Replica) -> Vec<(MemberId, Figures)> {
+    let view = parts.node.view.borrow().clone();
+    let up = |member: MemberId| member == parts.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
-    let asked = others.map(|member| async move { Some((member, figures(control, member, replica.vm.id).await?)) });
+    let asked = others.map(|member| async move { Some((member, figures(parts, member, replica.vm.id).await?)) });
     join_all(asked).await.into_iter().flatten().collect()
 }
 

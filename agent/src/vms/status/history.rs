@@ -8,12 +8,12 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::site::{JobAnswer, JobRequest, KeptBranch};
+use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
 
 use super::census::ask;
-use crate::decide::former::stand_in;
-use crate::decide::verb::no_replica;
+use crate::decide::keep::former::stand_in;
+use crate::decide::vms::verb::no_replica;
 use crate::node::question;
 use crate::vms::parts::Parts;
 
@@ -23,14 +23,14 @@ const POINTS_DEADLINE: Duration = Duration::from_secs(10);
 const BRANCHES_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// The points that former replicas of `vm` have left, each with its stand-in. Those on the VM's own node come first.
-pub(crate) async fn former(control: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
-    let (node, state) = (&control.node, control.node.state());
+pub(crate) async fn former(parts: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
+    let (node, state) = (&parts.node, parts.node.state());
     let at = async |member: &Member| {
         let (storage, mut points) = if member.id == node.me {
-            control.replicas.former_points(vm).await.ok()?
+            parts.replicas.former_points(vm).await.ok()?
         } else {
-            match ask(node, member, &question::job(JobRequest::Former(Form, vm)), POINTS_DEADLINE).await.ok()? {
-                JobAnswer::Former(_, storage, points) => (storage, points),
+            match ask(node, member, &question::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE).await.ok()? {
+                MemberAnswer::Former(_, storage, points) => (storage, points),
                 _ => return None,
             }
         };
@@ -45,12 +45,8 @@ pub(crate) async fn former(control: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point
 }
 
 /// The first of those that has the point `asked`. No point is taken by default: the newest may be months old.
-pub(crate) async fn former_with(
-    control: &Parts,
-    vm: VmId,
-    asked: Option<u64>,
-) -> Result<(Replica, Vec<Point>), Refusal> {
-    let mut found = former(control, vm).await;
+pub(crate) async fn former_with(parts: &Parts, vm: VmId, asked: Option<u64>) -> Result<(Replica, Vec<Point>), Refusal> {
+    let mut found = former(parts, vm).await;
     if found.is_empty() {
         return Err(no_replica(vm));
     }
@@ -66,14 +62,17 @@ pub(crate) async fn former_with(
 }
 
 /// The branches of `vm` on all nodes that answer.
-pub(crate) async fn branches(control: &Parts, vm: VmId) -> Vec<BranchStatus> {
-    let (node, state) = (&control.node, control.node.state());
+pub(crate) async fn branches(parts: &Parts, vm: VmId) -> Vec<BranchStatus> {
+    let (node, state) = (&parts.node, parts.node.state());
     let at = async |member: &Member| {
         let kept = if member.id == node.me {
-            tokio::time::timeout(BRANCHES_DEADLINE, control.replicas.branches_of(vm)).await.ok()?.ok()?
+            tokio::time::timeout(BRANCHES_DEADLINE, parts.replicas.branches_of(vm)).await.ok()?.ok()?
         } else {
-            match ask(node, member, &question::job(JobRequest::Branches(Form, vm)), BRANCHES_DEADLINE).await.ok()? {
-                JobAnswer::Branches(_, kept) => kept,
+            match ask(node, member, &question::member(MemberRequest::Branches(Form, vm)), BRANCHES_DEADLINE)
+                .await
+                .ok()?
+            {
+                MemberAnswer::Branches(_, kept) => kept,
                 _ => return None,
             }
         };

@@ -19,26 +19,26 @@ const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 /// What one node said, or why it said nothing.
 type NodeFiles = (NodeName, Result<VmFiles, String>);
 
-pub(crate) async fn files_at(control: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
-    if member.id == control.node.me {
-        return Ok(control.replicas.files_of(vm).await);
+pub(crate) async fn files_at(parts: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
+    if member.id == parts.node.me {
+        return Ok(parts.replicas.files_of(vm).await);
     }
-    ask(&control.node, member, &question::files(vm), FILES_DEADLINE).await
+    ask(&parts.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
 /// The images that `vm` uses at `node`; none if the node cannot report them.
-pub(crate) async fn images(control: &Parts, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
-    let state = control.node.state();
+pub(crate) async fn images(parts: &Parts, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
+    let state = parts.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
-    files_at(control, member, vm).await.map(|files| files.images).unwrap_or_default()
+    files_at(parts, member, vm).await.map(|files| files.images).unwrap_or_default()
 }
 
 /// Adds to what is shown of a VM where its files are.
-pub(crate) async fn add(control: &Parts, shown: &mut VmDetail) {
-    let (state, vm) = (control.node.state(), shown.status.uuid);
+pub(crate) async fn add(parts: &Parts, shown: &mut VmDetail) {
+    let (state, vm) = (parts.node.state(), shown.status.uuid);
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), files_at(control, member, vm).await) });
-    take_in(join_all(asked).await, &control.node.name, shown);
+    let asked = hosts.map(|member| async { (member.node.clone(), files_at(parts, member, vm).await) });
+    take_in(join_all(asked).await, &parts.node.name, shown);
 }
 
 /// Merges the nodes' reports. If several nodes have images, those of the VM's node count.

@@ -26,8 +26,9 @@ pub mod wire;
 #[cfg(test)]
 mod tests;
 
+pub use crate::vm_path::service_socket;
 pub use link::{AgentLink, Feed, Link};
-pub use process::{run, run_from};
+pub use process::{missing, run, run_from, shut_down_guests};
 pub use remote::Remote;
 pub use serve::{listen, serve};
 pub use socket_link::SocketLink;

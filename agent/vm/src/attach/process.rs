@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal};
 use super::following::Following;
 use super::link::Link;
 use super::serve::{listen, serve};
-use crate::config::{NodeConfig, VmServiceKind};
+use crate::config::{NodeConfig, NodeFile, VmServiceKind};
 use crate::directory::{self, Directory, Ficlone, Launcher, SCAN_EVERY, service_socket};
 use crate::libvirt::{self, Libvirt};
 use crate::service::VmService;
@@ -37,6 +37,21 @@ pub async fn run_from(
     run_kind(config, Some(file.to_owned()), clock, stop).await
 }
 
+/// What this host lacks for the VM service of `config`, found without changing anything.
+pub async fn missing(config: &NodeConfig) -> Vec<Refusal> {
+    match config.vm_service.as_ref().map(|service| &service.kind) {
+        Some(VmServiceKind::Libvirt(of_libvirt)) => libvirt::missing(of_libvirt).await,
+        Some(VmServiceKind::Directory) | None => Vec::new(),
+    }
+}
+
+/// Asks the guests to shut down, because their host does. libvirt has a unit of its own for that. Blocks.
+pub fn shut_down_guests(config: &NodeConfig, clock: &dyn Clock) {
+    if let Some(service) = config.vm_service.as_ref().filter(|service| service.kind == VmServiceKind::Directory) {
+        directory::shutdown::with_host(&service.path, clock);
+    }
+}
+
 async fn run_kind(
     config: &NodeConfig,
     file: Option<PathBuf>,
@@ -58,7 +73,8 @@ async fn run_kind(
         VmServiceKind::Libvirt(of_libvirt) => {
             let options = libvirt::Options::new(node, path.clone(), storage, of_libvirt, clock);
             leave_session();
-            let service = Arc::new(Libvirt::open(options).await?);
+            let whole = file.as_deref().and_then(|file| NodeFile::load(file).ok());
+            let service = Arc::new(Libvirt::open_with(options, whole.is_none_or(|whole| whole.qemu_monitor)).await?);
             let displaced = service.clone();
             attached(config, file, &path, service, async move { displaced.displaced().await }, stop).await
         }

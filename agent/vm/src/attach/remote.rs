@@ -216,9 +216,28 @@ impl VmService for Remote {
         self.socket.call(Method::PUT, &route, Some(reservation), RUN_WAIT).await.map_err(explained)
     }
 
+    async fn open_image(&self, vm: VmId, opening: &crate::site::Opening) -> Result<crate::instant::View, Refusal> {
+        let route = vm_route(wire::OPEN_IMAGES, vm);
+        self.socket.call(Method::PUT, &route, Some(opening), FREEZE_WAIT).await.map_err(explained)
+    }
+
+    async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
+        match self.socket.call(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NOTHING, FREEZE_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(()),
+            answer => answer,
+        }
+    }
+
     async fn bars(&self) -> Result<Bars, Refusal> {
         match self.socket.call(Method::GET, wire::BARS, NOTHING, LOOK_WAIT).await {
             Err(refusal) if is_older(&refusal) => Ok(Bars::default()),
+            answer => answer,
+        }
+    }
+
+    async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
+        match self.socket.call(Method::GET, wire::IMAGE_FOLDER, NOTHING, RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(None),
             answer => answer,
         }
     }

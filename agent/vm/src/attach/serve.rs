@@ -91,8 +91,10 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
         .route(wire::GUEST, post(guest))
         .route(wire::RESERVATION, put(reserve_images))
+        .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
         .route(wire::BARS, get(async |State(service): Service| Answer(service.bars().await)))
         .route(wire::FILE_USES, get(async |State(service): Service| Answer(service.file_uses().await)))
+        .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Answer(service.image_folder().await)))
         .route(wire::FILES, post(files))
         .route(wire::THAW, post(thaw))
         .route(wire::SETTINGS, put(apply_settings))
@@ -246,6 +248,14 @@ async fn guest(State(service): Service, Segment(vm): Segment<String>, bytes: Byt
 
 async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
     Answer(async { service.reserve_images(vm.parse()?, &body(&bytes)?).await }.await)
+}
+
+async fn open_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
+    Answer(async { service.open_image(vm.parse()?, &body(&bytes)?).await }.await)
+}
+
+async fn close_images(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+    Answer(async { service.close_images(vm.parse()?).await }.await)
 }
 
 async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {

@@ -12,8 +12,9 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
 use super::remote::Remote;
-use crate::directory::{SCAN_EVERY, refuse_second, service_socket};
 use crate::service::VmService;
+use crate::vm_path::sight::refuse_second;
+use crate::vm_path::{SCAN_EVERY, service_socket};
 
 /// How long a VM service may take until it answers: it adopts its VMs first.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);

@@ -7,6 +7,7 @@ use crate::service::{StorageReport, VmReport};
 
 /// `PUT /v1/vm-service/applied`: the VM service has this revision durably, and acts by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmServiceApplied {
     /// The revision.
@@ -15,6 +16,7 @@ pub struct VmServiceApplied {
 
 /// What a VM service says of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
     /// It works.
@@ -25,6 +27,7 @@ pub enum Condition {
 
 /// `PUT /v1/vm-service/status`: what runs here. It is good for four seconds; send it every second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmServiceStatus {
     /// How it is.

@@ -62,10 +62,14 @@ pub const RESOURCES: &str = "/v1/resources";
 pub const GUEST: &str = "/v1/vms/{vm}/guest";
 /// The VM service: PUT of a [`Reservation`](crate::site::Reservation).
 pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
+/// The VM service: PUT of an [`Opening`](crate::site::Opening) gives a [`View`](crate::instant::View). DELETE ends all.
+pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
 /// The VM service: GET gives [`Bars`](crate::site::Bars).
 pub const BARS: &str = "/v1/bars";
 /// The VM service: GET gives a list of [`FileUse`](crate::site::FileUse).
 pub const FILE_USES: &str = "/v1/file-uses";
+/// The VM service: GET gives a path, or null.
+pub const IMAGE_FOLDER: &str = "/v1/image-folder";
 /// The VM service: POST of a [`FilesQuestion`](crate::site::FilesQuestion) gives [`FoundFiles`](crate::site::FoundFiles).
 pub const FILES: &str = "/v1/files";
 /// The VM service: POST gives [`Thawed`](crate::service::Thawed). The body is empty, or a [`ThawBody`].

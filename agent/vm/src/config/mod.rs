@@ -15,4 +15,5 @@ pub use fault::{Fault, Faults};
 pub use node::{NodeConfig, NodeFile, StorageConfig};
 pub use pace::Pace;
 pub use testing::Testing;
+pub(crate) use vm_service::LIBVIRT_URI;
 pub use vm_service::{LibvirtConfig, VmServiceConfig, VmServiceKind};

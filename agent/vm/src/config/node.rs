@@ -74,11 +74,13 @@ pub struct NodeFile {
     pub outside: Option<HostPort>,
     /// Where other sites that cannot use UDP connect over TCP, if at all.
     pub tcp_listen: Option<SocketAddr>,
+    /// Whether a `libvirt` service may talk to QEMU past libvirt, to track raw disks.
+    pub qemu_monitor: bool,
 }
 
 impl From<NodeConfig> for NodeFile {
     fn from(config: NodeConfig) -> Self {
-        Self { config, metrics: None, outside: None, tcp_listen: None }
+        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true }
     }
 }
 
@@ -121,7 +123,8 @@ impl NodeFile {
             if let Some(outside) = outside.as_ref().filter(|outside| outside.port() == u16::MAX) {
                 top.fault("outside", &format!("there is no next port for data after '{outside}'"), "use a lower port");
             }
-            Some(Self { config: config?, metrics, outside, tcp_listen })
+            let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
+            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor })
         })
     }
 }

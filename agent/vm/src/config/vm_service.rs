@@ -7,7 +7,9 @@ use landfall_proto::refusal::quoted;
 
 use super::document::Section;
 use super::node::{check_socket, required};
-use crate::libvirt::virsh::URI;
+
+/// Where libvirt answers if the file names no other place.
+pub(crate) const LIBVIRT_URI: &str = "qemu:///system";
 use crate::vm_path::service_socket;
 
 /// The most networks that can have another name here.
@@ -84,7 +86,7 @@ impl VmServiceConfig {
 }
 
 fn libvirt(section: &Section<'_, '_>) -> Option<LibvirtConfig> {
-    let uri = section.text("uri").unwrap_or_else(|| URI.to_owned());
+    let uri = section.text("uri").unwrap_or_else(|| LIBVIRT_URI.to_owned());
     // Disks are read through sockets and files of this host, and belong to VMs of its own.
     let is_ours = ["qemu:///system", "qemu+unix:///system"]
         .iter()

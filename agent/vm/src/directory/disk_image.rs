@@ -13,9 +13,9 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::qcow2::{self, MAGIC, conversion};
 use landfall_replica::image::qemu;
 
-use super::foreign::{FileId, unusable};
 use super::ledger::Ledger;
 use super::vm_file::DiskFile;
+use crate::foreign::{FileId, unusable};
 use crate::service::{Image, ImageFormat};
 
 /// The unit in which a guest addresses a disk.

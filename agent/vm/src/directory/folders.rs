@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 
-use super::foreign::FileId;
 use super::unreadable;
 use super::vm_file::VmFile;
+use crate::foreign::FileId;
 
 /// The most VM folders of a path: a status that names them all must fit one body.
 const FOLDERS_MAX: usize = 4096;

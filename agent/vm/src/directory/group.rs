@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 
-use super::process::{Process, Processes};
+use crate::processes::{Process, Processes};
 
 /// The variable that marks a VM's processes, so that they are known again whatever became of the first one.
 pub(super) const RUN_VARIABLE: &str = "LANDFALL_RUN";

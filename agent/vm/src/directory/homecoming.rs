@@ -64,7 +64,7 @@ impl Inner {
     pub(super) fn bars(&self) -> Bars {
         let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
         let reserved = lists.filter_map(|list| list.file_name().to_str()?.parse().ok()).collect();
-        Bars { locked: self.ledger.locked(), reserved }
+        Bars { locked: self.ledger.locked(), reserved, opened: Vec::new() }
     }
 
     /// The images that each `vm.toml` names now, also one that was set aside. A replica's are no files.

@@ -18,11 +18,11 @@ use rustix::io::Errno;
 
 use super::Inner;
 use super::disk_image::{self, Print};
-use super::foreign::{self, FileId, unusable};
 use super::freeze::{Clones, Freeze, Instant};
 use super::image_lock::{Purpose, lock};
-use super::process::Processes;
 use super::vm_core::Core;
+use crate::foreign::{self, FileId, unusable};
+use crate::processes::Processes;
 use crate::service::{FreezeMethod, Frozen, Image, VmRole};
 
 /// What the name of a copy by reference begins with. It lies beside its image, so that a qcow2 file finds its backing

@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use super::foreign;
 use super::group::{Group, RUN_VARIABLE, Session};
 use super::image_lock::{Purpose, lock};
-use super::process::Process;
 use super::program;
+use crate::processes::Process;
 
 /// The variable that tells a launcher what to do.
 const JOB_VARIABLE: &str = "LANDFALL_LAUNCH";

@@ -11,7 +11,6 @@
 mod adapter_file;
 mod disk_image;
 mod folders;
-pub(crate) mod foreign;
 mod freeze;
 mod group;
 mod homecoming;
@@ -19,14 +18,12 @@ mod image_lock;
 mod instant;
 mod launch;
 mod ledger;
-pub(crate) mod process;
 mod program;
 mod reflink;
 mod registering;
 mod scan;
 mod scope;
 pub mod shutdown;
-mod sight;
 mod vm;
 mod vm_core;
 mod vm_file;
@@ -50,7 +47,6 @@ use tokio::task::AbortHandle;
 
 pub use launch::{Launcher, launch};
 pub use reflink::{Ficlone, Reflink};
-pub(crate) use sight::{Home, refuse_second};
 pub use vm_file::{VM_FILE, check as check_vm_file, faults as vm_file_faults};
 
 use self::freeze::{Freezes, Mark};
@@ -58,6 +54,7 @@ use self::ledger::Ledger;
 use self::vm::Vm;
 use crate::aside::blocking;
 use crate::config::StorageConfig;
+pub use crate::service::HOLD_MAX;
 use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
     VmService, VmState,
@@ -65,14 +62,12 @@ use crate::service::{
 use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
-pub use crate::vm_path::service_socket;
 pub use crate::vm_path::settings::{applied_settings, settings_file};
+use crate::vm_path::sight::{Home, refuse_second};
+pub use crate::vm_path::{SCAN_EVERY, service_socket};
 use crate::vm_path::{durable, settings, unreadable};
+use crate::{foreign, processes};
 
-/// The longest that an instant can be asked for: a full comparison of a large disk, read at 1 GiB/s.
-pub const HOLD_MAX: Duration = Duration::from_secs(3600);
-/// How often the folders are looked at.
-pub const SCAN_EVERY: Duration = Duration::from_secs(1);
 /// A scan that takes longer than this is told as a fault of the service.
 const SCAN_SLOW: Duration = Duration::from_secs(10);
 
@@ -179,7 +174,7 @@ impl Inner {
         let claim = Claim::take(&options.path, &options.node)?;
         let home =
             Home::take(&options.path).map_err(|error| unreadable(&options.path.display().to_string(), &error))?;
-        let boot = process::boot().map_err(|error| unreadable("/proc/sys/kernel/random/boot_id", &error))?;
+        let boot = processes::boot().map_err(|error| unreadable("/proc/sys/kernel/random/boot_id", &error))?;
         let ledger = Ledger::open(&options.path, &boot, options.clock.wall())?;
         let name: StorageName = "vms".parse()?;
         let own = Location::new(StorageConfig { name, path: options.path.clone() });

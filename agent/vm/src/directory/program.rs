@@ -9,8 +9,8 @@ use landfall_proto::{Class, Refusal};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use crate::libvirt::replicas::launching;
-use crate::libvirt::replicas::launching::Starter;
+use crate::launching;
+use crate::launching::Starter;
 
 /// Where programs are looked for without PATH, by execvp(3).
 const USUAL_PATH: &str = "/bin:/usr/bin";

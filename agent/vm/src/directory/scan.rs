@@ -11,15 +11,16 @@ use landfall_proto::{Class, Refusal};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::folders::Found;
-use super::foreign::{self, FileId};
 use super::group::{END_GRACE, Group};
 use super::ledger::{DesiredState, Entry};
-use super::process::Processes;
-use super::sight::Fate;
 use super::vm::{MachineView, Vm};
 use super::vm_core::Core;
 use super::vm_file::{VM_FILE, VmFile};
-use super::{Inner, folders, sight, unreadable};
+use super::{Inner, folders, unreadable};
+use crate::foreign::{self, FileId};
+use crate::processes::Processes;
+use crate::vm_path::sight;
+use crate::vm_path::sight::Fate;
 
 /// How long one scan waits for images; what takes longer goes on beside the next scans.
 const CHECK_WAIT: Duration = Duration::from_secs(2);

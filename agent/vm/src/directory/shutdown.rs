@@ -8,7 +8,7 @@ use std::time::Duration;
 use landfall_proto::seam::Clock;
 
 use super::group::Session;
-use super::process::{self, Processes};
+use crate::processes::{self, Processes};
 use crate::service::ASK_AGAIN;
 
 /// How long a guest may take.
@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Asks all guests of the VM path `path` at the same time, because their host shuts down. They start again with it.
 /// Needs neither the agent nor the VM service. Blocks.
 pub fn with_host(path: &Path, clock: &dyn Clock) {
-    let sessions = super::ledger::sessions(path, &process::boot().unwrap_or_default());
+    let sessions = super::ledger::sessions(path, &processes::boot().unwrap_or_default());
     std::thread::scope(|scope| {
         for session in sessions {
             scope.spawn(move || ask(session, clock));

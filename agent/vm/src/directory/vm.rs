@@ -14,15 +14,15 @@ use landfall_proto::{Class, Code, Refusal};
 use parking_lot::Mutex;
 
 use super::folders::Found;
-use super::foreign::{self, FileId, Holders};
 use super::freeze::{self, Mark};
 use super::group::{END_GRACE, Group};
 use super::launch::Job;
 use super::ledger::DesiredState;
-use super::process::Processes;
 use super::vm_core::{Core, Travelling, not_measured};
 use super::vm_file::VmFile;
 use super::{Inner, instant};
+use crate::foreign::{self, FileId, Holders};
+use crate::processes::Processes;
 use crate::service::{KnownImage, VmReport, VmRole};
 
 /// How long a VM's images may keep a look at them waiting before that is a fault.

@@ -7,17 +7,18 @@ use landfall_proto::id::{DiskTarget, VmId, VmName};
 use landfall_proto::model::{DiskSpec, Launch, LaunchImage, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 
+use super::Inner;
 use super::disk_image::{self, Print};
 use super::folders::Found;
-use super::foreign::FileId;
 use super::group::{END_GRACE, Group};
 use super::launch::LOGS;
 use super::ledger::{DesiredState, Entry};
-use super::process::Processes;
 use super::vm_file::{DiskFile, VmFile};
-use super::{Inner, sight};
+use crate::foreign::FileId;
 use crate::naming::{self, Named};
+use crate::processes::Processes;
 use crate::service::{Image, ImageFormat, VmReport, VmRole, VmState};
+use crate::vm_path::sight;
 
 /// The longest a VM's standard output or error may grow; then it is set aside once and begins again.
 const LOG_MAX: u64 = 4 << 20;

@@ -6,7 +6,7 @@ use landfall_proto::model::{DiskSpec, VmSpec};
 
 use super::adapter_file;
 use super::vm_file::{VmFile, of_name};
-use crate::service::{ImageFormat, Registration, Run, RunImage};
+use crate::service::{ImageFormat, Registration, Startup, StartupImage};
 
 /// The file of a replica that the agent registers.
 pub(super) fn replica(registration: &Registration) -> Result<String, Refusal> {
@@ -43,23 +43,27 @@ pub(super) fn own(id: VmId, file: &VmFile) -> Result<String, Refusal> {
         "# Written by Landfall: a VM that was failed over to this cluster and is replicated from here.\n".to_owned();
     let name = file.name.as_ref().map_or_else(|| id.to_string(), ToString::to_string);
     text += &format!("uuid = {}\nname = {}\n", literal(&id.to_string()), literal(&name));
-    let images = file.disks.iter().map(|disk| RunImage { target: disk.target.clone(), path: disk.path.clone() });
-    let run = Run { test: false, command: file.command.clone(), images: images.collect(), seed: file.seed.clone() };
-    let declared = |image: &RunImage| file.disks.iter().find(|disk| disk.target == image.target)?.format;
+    let images = file.disks.iter().map(|disk| StartupImage { target: disk.target.clone(), path: disk.path.clone() });
+    let run = Startup { test: false, command: file.command.clone(), images: images.collect(), seed: file.seed.clone() };
+    let declared = |image: &StartupImage| file.disks.iter().find(|disk| disk.target == image.target)?.format;
     text = runnable(&run, text, declared)?;
     file.adapters.iter().for_each(|adapter| text += &adapter_file::written(adapter, false));
     Ok(text)
 }
 
 /// The command and the disks of what a failover starts, after `head`.
-fn runnable(run: &Run, head: String, format: impl Fn(&RunImage) -> Option<ImageFormat>) -> Result<String, Refusal> {
+fn runnable(
+    run: &Startup,
+    head: String,
+    format: impl Fn(&StartupImage) -> Option<ImageFormat>,
+) -> Result<String, Refusal> {
     let mut text = head;
     if !run.command.is_empty() {
         let parts: Vec<String> = run.command.iter().map(|part| literal(part)).collect();
         text += &format!("command = [{}]\n", parts.join(", "));
     }
     for image in &run.images {
-        let RunImage { target, path } = image;
+        let StartupImage { target, path } = image;
         let path = path
             .to_str()
             .ok_or_else(|| Refusal::invalid("path", &path.to_string_lossy(), "use a storage path of valid UTF-8"))?;
@@ -129,9 +133,9 @@ mod tests {
         let message = parse(&with("dmg")).1.unwrap().message;
         assert!(message.contains(":10: disk.format: 'dmg' is not allowed"), "{message}");
 
-        let image = |target: &str, path: &str| RunImage { target: target.parse().unwrap(), path: path.into() };
+        let image = |target: &str, path: &str| StartupImage { target: target.parse().unwrap(), path: path.into() };
         let images = vec![image("vda", "/r/run-1/images/vda.raw"), image("vdb", "/r/run-1/images/vdb.qcow2")];
-        let run = Run { test: false, command: vec!["true".to_owned()], images, seed: None };
+        let run = Startup { test: false, command: vec!["true".to_owned()], images, seed: None };
         let made = [Some(ImageFormat::Raw), Some(ImageFormat::Qcow2)];
         let head = "uuid = \"6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001\"\nname = \"a\"\n";
         let text = runnable(&run, head.to_owned(), |image| of_name(&image.path)).unwrap();

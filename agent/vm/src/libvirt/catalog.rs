@@ -18,6 +18,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
 
 use super::domain::Domain;
+use super::endings::Endings;
 use super::guard::Armed;
 use super::host::Host;
 use super::image::{self, DiskImage};
@@ -50,6 +51,8 @@ pub(super) struct Entry {
 /// The VMs.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
+    /// How the VMs end that are being shut down.
+    pub endings: Endings,
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
     /// What must be asked for again, and whether it may have run since.
     invalid: Mutex<BTreeMap<VmId, bool>>,
@@ -89,7 +92,7 @@ impl Catalog {
     }
 
     /// Asks libvirt which VMs there are, and what has changed.
-    pub(super) async fn poll(&self, host: &Host) -> Result<(), Refusal> {
+    pub(super) async fn poll(&self, host: &Arc<Host>) -> Result<(), Refusal> {
         let _one = self.polling.lock().await;
         let (lists, failure) = host.virsh.each(ASK, &[&["list", "--all", "--uuid"], &["list", "--uuid"]]).await?;
         if let Some(failure) = failure {
@@ -97,7 +100,7 @@ impl Catalog {
         }
         let ids = |list: Option<&String>| -> BTreeSet<VmId> {
             let listed = list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok());
-            listed.filter(|vm| *vm != hook::PROOF).collect()
+            listed.filter(|vm| *vm != hook::PROOF && !hook::is_helper(*vm)).collect()
         };
         let (all, running) = (ids(lists.first()), ids(lists.get(1)));
         let invalid = std::mem::take(&mut *self.invalid.lock());
@@ -131,9 +134,18 @@ impl Catalog {
     fn event(&self, line: &str) -> Option<VmId> {
         let (kind, rest) = line.strip_prefix("event '")?.split_once("' for domain '")?;
         let about = |known: &&Arc<Entry>| {
-            rest.strip_prefix(known.domain.name.as_str()).is_some_and(|rest| rest.starts_with("': "))
+            // Some events say nothing more.
+            rest.strip_prefix(known.domain.name.as_str())
+                .is_some_and(|rest| rest.starts_with("': ") || rest == "':" || rest == "'")
         };
         let known = self.vms.lock().values().find(about).cloned();
+        if let Some(known) = &known {
+            self.endings.event(
+                known.domain.id,
+                kind,
+                rest[known.domain.name.len()..].trim_start_matches(['\'', ':', ' ']),
+            );
+        }
         let says = |words: &[&str]| words.iter().any(|word| rest.contains(word));
         // Who sees a VM off twice must learn that it ran between.
         let ran = kind == "lifecycle" && says(&["': Started"]);
@@ -179,11 +191,13 @@ impl Catalog {
                 self.all().iter().for_each(|known| self.mark(known.domain.id, true));
                 self.wake.notify_one();
                 *self.watched.lock() = Some(BTreeMap::new());
+                self.endings.forget_all();
                 let mut lines = BufReader::new(output).lines();
                 while let Ok(Some(line)) = lines.next_line().await {
                     self.event(&line).into_iter().for_each(&stopped);
                 }
                 *self.watched.lock() = None;
+                self.endings.forget_all();
                 _ = child.kill().await;
                 host.guard.disarm(&armed);
             }
@@ -234,7 +248,7 @@ async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
     host.write_machine(vm, description).await
 }
 
-async fn refresh(host: &Host, before: Option<Arc<Entry>>, domain: Domain, ran: bool) -> Result<Entry, Refusal> {
+async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, ran: bool) -> Result<Entry, Refusal> {
     let run = match &before {
         // The event of a start may come after the list that shows it.
         Some(known) if known.domain.run == domain.run && (domain.run.is_some() || !ran) => known.run,
@@ -246,7 +260,7 @@ async fn refresh(host: &Host, before: Option<Arc<Entry>>, domain: Domain, ran: b
         _ if domain.role == VmRole::Replica => Vec::new(),
         // Two for the VM as it was and this call: a third one is still looking, and a second look would hang as well.
         Some(known) if Arc::strong_count(&looking) > 2 => known.images.clone(),
-        _ => host.images(&domain, looking.clone()).await,
+        _ => host.look(&domain, Some(looking.clone())).await,
     };
     let mut machine = match domain.role {
         VmRole::Primary | VmRole::FailedOver => host.machine(domain.id)?,

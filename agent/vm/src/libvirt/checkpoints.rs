@@ -4,17 +4,27 @@
 //! programs refuse the VM. So a bitmap is declared as a checkpoint when a job needs it or when it is to be deleted.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_replica::evidence::refuse_used;
+use landfall_replica::folder::old_images::with_neighbours;
+use landfall_replica::image::qemu;
 
 use super::domain::Domain;
-use super::edits::escaped;
 use super::guard::{SOCKET, job_socket};
 use super::host::{Host, XmlFile};
 use super::image::DiskImage;
+use super::layers;
 use super::marks::{OURS, Recorded};
+use super::memory::Memory;
+use super::uses;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use crate::aside::blocking;
+use crate::retired::REPLICAS;
+use crate::service::{Image, ImageFormat};
+use crate::xml::escaped;
 
 /// The most bitmaps that no mark names which are deleted from an image at a time: others wait for the VM meanwhile.
 const SWEEP_MAX: usize = 8;
@@ -121,19 +131,39 @@ pub(super) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(),
     }
 }
 
-/// Deletes all marks and bitmaps of a VM. libvirt removes bitmaps only while it runs: the marks of a VM that is off
-/// stay until then, since they name its bitmaps.
-pub(super) async fn forget_marks(host: &Host, vm: VmId) -> Result<(), Refusal> {
+/// Removes Landfall's bitmaps from an image that no QEMU has open. Blocks.
+pub(super) fn remove_stored(image: &Image) -> Result<(), Refusal> {
+    let top = layers::chain(&image.path, image.format == ImageFormat::Qcow2).into_iter().next().unwrap_or_default();
+    top.bitmaps.iter().try_for_each(|(name, _)| qemu::change(&["bitmap", "--remove", "-f", "qcow2"], &image.path, name))
+}
+
+/// Deletes all marks and bitmaps of a VM.
+pub(super) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let seen = host.query(vm).await?;
-    if seen.domain.run.is_some() {
-        let found: Vec<DiskImage> = host.images(&seen.domain, Default::default()).await.into_iter().flatten().collect();
+    let found: Vec<DiskImage> = host.images(&seen.domain).await.into_iter().flatten().collect();
+    let runs = seen.domain.run.is_some();
+    host.last_writes.forget(vm);
+    if runs {
+        Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
         let mut script = Script::default();
         script.delete(host, vm, stale(&found, &seen.domain.marks, &[])).await;
         if let Err(failure) = script.run(&host.virsh).await {
             tracing::info!(%vm, %failure, "a bitmap was not deleted");
         }
-        host.write_marks(vm, seen.persistent, true, &[]).await?;
-        super::covered::forget(host, vm);
+    } else {
+        // libvirt removes bitmaps only while the VM runs. QEMU's lock refuses an image that another host has open.
+        let images: Vec<Image> = found.into_iter().filter(|found| found.tracked).map(|found| found.image).collect();
+        let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
+        blocking(move || {
+            // A template keeps its bitmaps: nobody writes the base of another image.
+            let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
+            images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
+        })
+        .await?;
     }
+    if runs || !seen.domain.marks.is_empty() {
+        host.write_marks(vm, seen.persistent, runs, &[]).await?;
+    }
+    super::covered::forget(host, vm);
     Ok(withdraw(&host.virsh, vm, "").await?)
 }

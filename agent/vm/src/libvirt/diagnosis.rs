@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use landfall_proto::id::VmId;
 use roxmltree::Document;
 
-use super::edits::child;
 use super::host::field;
 use super::virsh::{ASK, Failure, Trouble, Virsh};
+use crate::xml::child;
 
 /// The channel to QEMU's guest agent.
 const AGENT: &str = "org.qemu.guest_agent.0";

@@ -1,7 +1,6 @@
 //! What a domain's XML says of a VM. Nothing is written here, and no disk is opened.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use landfall_proto::id::{VM_NAME_MAX, VmId, VmName};
 use landfall_proto::model::{Adapter, AdapterKind, Addresses};
@@ -9,12 +8,14 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
-use super::edits::{child, content};
 use super::marks::{self, Recorded};
+use super::replicas::addresses;
 use super::replicas::role::Role;
-use super::replicas::{addresses, is_seed};
+use crate::domain_disks;
+pub(super) use crate::domain_disks::{Disk, Source};
 use crate::service::VmRole;
 use crate::site::VmResources;
+use crate::xml::{child, content};
 
 /// The name of the channel of QEMU's guest agent.
 const AGENT: &str = "org.qemu.guest_agent.0";
@@ -46,45 +47,6 @@ pub(super) struct Domain {
     pub marks: Vec<Recorded>,
 }
 
-/// A disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Disk {
-    /// Its name in the VM, such as `vda`.
-    pub target: String,
-    /// Where it lies.
-    pub source: Source,
-    /// The format of its image.
-    pub format: String,
-    /// Whether the VM passes SCSI commands on to a device.
-    pub is_lun: bool,
-    /// Whether other VMs may write it as well.
-    pub shareable: bool,
-    /// Whether what the VM writes is discarded when it stops.
-    pub transient: bool,
-    /// Whether the VM can only read it.
-    pub read_only: bool,
-    /// Whether QEMU encrypts it.
-    pub encrypted: bool,
-}
-
-/// Where a disk lies.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
-    /// In a file.
-    File(PathBuf),
-    /// On a block device.
-    Block(PathBuf),
-    /// In a volume of one of libvirt's storage pools, which knows the path.
-    Volume {
-        /// The pool.
-        pool: String,
-        /// The volume.
-        volume: String,
-    },
-    /// Somewhere else, such as `rbd`.
-    Elsewhere(String),
-}
-
 impl Domain {
     /// Reads what `virsh dumpxml` prints.
     pub(super) fn parse(xml: &str) -> Result<Self, Refusal> {
@@ -102,8 +64,6 @@ impl Domain {
         let devices = root.children().filter(|node| node.has_tag_name("devices"));
         let devices: Vec<Node<'_, '_>> = devices.flat_map(|node| node.children()).filter(Node::is_element).collect();
         let of_kind = |kind: &'static str| devices.iter().copied().filter(move |node| node.has_tag_name(kind));
-        let mut disks: Vec<Disk> = of_kind("disk").filter_map(disk).collect();
-        disks.sort_by(|a, b| a.target.cmp(&b.target));
         let given = addresses::read(root);
         // libvirt prints memory in KiB.
         let number = |name| text(root, name).and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or_default();
@@ -117,7 +77,7 @@ impl Domain {
             name: text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role: Role::of(root).map_or(VmRole::Primary, |role| role.part),
-            disks,
+            disks: domain_disks::of(root),
             adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node, &given)).collect(),
             bound: devices.iter().copied().filter_map(bound).collect(),
             nvdimm: of_kind("memory").any(|node| node.attribute("model") == Some("nvdimm")),
@@ -135,41 +95,6 @@ impl Domain {
 
 fn text(parent: Node<'_, '_>, name: &str) -> Option<String> {
     child(parent, name).map(content)
-}
-
-fn disk(node: Node<'_, '_>) -> Option<Disk> {
-    let device = node.attribute("device").unwrap_or("disk");
-    if !matches!(device, "disk" | "lun") {
-        return None;
-    }
-    // It tells a failed-over guest its addresses, and belongs to the failover.
-    if is_seed(node) {
-        return None;
-    }
-    let has = |name| child(node, name).is_some();
-    let place = child(node, "source");
-    Some(Disk {
-        target: child(node, "target")?.attribute("dev")?.to_owned(),
-        source: source(node.attribute("type").unwrap_or("file"), place),
-        // As libvirt takes a disk without one.
-        format: child(node, "driver").and_then(|driver| driver.attribute("type")).unwrap_or("raw").to_owned(),
-        is_lun: device == "lun",
-        shareable: has("shareable"),
-        transient: has("transient"),
-        read_only: has("readonly"),
-        encrypted: has("encryption") || place.is_some_and(|place| child(place, "encryption").is_some()),
-    })
-}
-
-fn source(kind: &str, place: Option<Node<'_, '_>>) -> Source {
-    let of = |name| place.and_then(|place| place.attribute(name));
-    match (kind, of("file"), of("dev"), of("pool"), of("volume")) {
-        ("file", Some(file), ..) => Source::File(file.into()),
-        ("block", _, Some(device), ..) => Source::Block(device.into()),
-        ("volume", _, _, Some(pool), Some(volume)) => Source::Volume { pool: pool.into(), volume: volume.into() },
-        ("network", ..) => Source::Elsewhere(of("protocol").unwrap_or("network").to_owned()),
-        _ => Source::Elsewhere(kind.to_owned()),
-    }
 }
 
 fn adapter(number: usize, node: Node<'_, '_>, given: &BTreeMap<String, Addresses>) -> Adapter {

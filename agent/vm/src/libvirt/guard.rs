@@ -24,6 +24,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::checkpoints::withdraw;
+use super::memory::remove_unmarked;
+use super::replicas::hook::is_helper;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 
 /// How the names of this service's sockets begin.
@@ -38,8 +40,12 @@ pub(super) enum Armed {
     Job(VmId, String),
     /// A process with this number that has this word among its arguments: a `qemu-nbd` and its socket, or `virsh event`.
     Server(i32, String),
+    /// The bitmaps of this name in the memory of a VM's QEMU, unless a mark names them.
+    Bitmap(VmId, String),
     /// The frozen file systems of a guest.
     Frozen(VmId),
+    /// A helper's domain.
+    Helper(VmId),
 }
 
 impl fmt::Display for Armed {
@@ -47,7 +53,9 @@ impl fmt::Display for Armed {
         match self {
             Self::Job(vm, socket) => write!(f, "job {vm} {socket}"),
             Self::Server(pid, socket) => write!(f, "server {pid} {socket}"),
+            Self::Bitmap(vm, name) => write!(f, "bitmap {vm} {name}"),
             Self::Frozen(vm) => write!(f, "frozen {vm} guest"),
+            Self::Helper(id) => write!(f, "helper {id} domain"),
         }
     }
 }
@@ -57,7 +65,9 @@ impl Armed {
         let mut words = text.split(' ');
         match (words.next()?, words.next()?, words.next()?.to_owned()) {
             ("job", vm, socket) => Some(Self::Job(vm.parse().ok()?, socket)),
+            ("bitmap", vm, name) => Some(Self::Bitmap(vm.parse().ok()?, name)),
             ("frozen", vm, _) => Some(Self::Frozen(vm.parse().ok()?)),
+            ("helper", id, _) => Some(Self::Helper(id.parse().ok()?)),
             ("server", pid, socket) => Some(Self::Server(pid.parse().ok()?, socket)),
             _ => None,
         }
@@ -215,6 +225,8 @@ pub(super) async fn end(virsh: &Virsh, open: &Armed) {
         let ended = match open {
             Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
             Armed::Server(pid, socket) => end_server(*pid, socket),
+            Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
+            Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
             Armed::Frozen(vm) => {
                 ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
             }
@@ -223,6 +235,13 @@ pub(super) async fn end(virsh: &Virsh, open: &Armed) {
             return;
         }
         sleep(AGAIN).await;
+    }
+}
+
+async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
+    match virsh.run(CHANGE, &["destroy", &id.to_string()]).await {
+        Ok(_) | Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
+        Err(failure) => Err(failure),
     }
 }
 
@@ -274,6 +293,10 @@ pub(super) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(),
 pub(super) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
     let mut used = Vec::new();
     for vm in listed(virsh, &["list", "--uuid"]).await? {
+        if is_helper(vm) {
+            drop(end_helper(virsh, vm).await);
+            continue;
+        }
         // Without a diagnosis, since nearly no VM has a job.
         let Ok((job, None)) = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await else {
             continue;
@@ -335,7 +358,12 @@ mod tests {
     #[test]
     fn each_line_reads_back() {
         let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
-        for open in [Armed::Job(vm, "lf-1".to_owned()), Armed::Server(7, "lf-2".to_owned())] {
+        for open in [
+            Armed::Job(vm, "lf-1".to_owned()),
+            Armed::Server(7, "lf-2".to_owned()),
+            Armed::Bitmap(vm, "landfall-r1-3".to_owned()),
+            Armed::Helper(vm),
+        ] {
             assert_eq!(Armed::parse(&open.to_string()), Some(open));
         }
         assert_eq!(Armed::parse("job x lf-1"), None);

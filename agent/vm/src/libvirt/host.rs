@@ -16,9 +16,11 @@ use super::checkpoints;
 use super::domain::{Disk, Domain, Source};
 use super::guard::Guard;
 use super::image::{self, DiskImage};
+use super::last_writes::LastWrites;
 use super::machine::Description;
 use super::marks::{MARKS, Recorded, written};
 use super::scratch::Scratch;
+use super::sizes::Sizes;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::aside::aside;
 use crate::vm_path::numbers::Numbers;
@@ -44,6 +46,12 @@ pub(super) struct Host {
     pub private: PathBuf,
     /// Where libvirt keeps the folder of each running VM. QEMU may have sockets there and nowhere else.
     pub domains: PathBuf,
+    /// Whether commands may go to a VM's QEMU past libvirt.
+    pub uses_monitor: bool,
+    /// What VMs have written last before they were shut down.
+    pub last_writes: LastWrites,
+    /// The sizes of indirect disks.
+    pub sizes: Sizes,
     /// Time.
     pub clock: Arc<dyn Clock>,
 }
@@ -141,11 +149,28 @@ impl Host {
         Ok(domain)
     }
 
-    /// Looks at the images of a VM's disks. `held` is held as long as that takes, also where nobody waits any more.
-    pub(super) async fn images(&self, domain: &Domain, held: Arc<()>) -> Vec<Result<DiskImage, Refusal>> {
-        let disks = domain.disks.clone();
+    /// Looks at the images of a VM's disks as they are now.
+    pub(super) async fn images(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
+        self.look(domain, None).await
+    }
+
+    /// The same. A poll gives what is `held` as long as that takes, also if nobody waits any more, and asks no QEMU twice.
+    pub(super) async fn look(
+        self: &Arc<Self>,
+        domain: &Domain,
+        held: Option<Arc<()>>,
+    ) -> Vec<Result<DiskImage, Refusal>> {
+        let mut disks = Vec::new();
+        for disk in &domain.disks {
+            disks.push((disk.clone(), self.size(domain, disk, held.is_none()).await));
+        }
+        let uses_monitor = self.uses_monitor;
         let inspect = move || -> Vec<Result<DiskImage, Refusal>> {
-            let found = disks.iter().map(|disk| image::inspect(disk, &image::path(disk)?)).collect();
+            let look = |(disk, size): (Disk, Option<Result<u64, Refusal>>)| match size {
+                Some(bytes) => image::indirect(&disk, bytes?),
+                None => Ok(image::inspect(&disk, &image::path(&disk)?)?.with_monitor(uses_monitor)),
+            };
+            let found = disks.into_iter().map(look).collect();
             drop(held);
             found
         };
@@ -170,6 +195,12 @@ impl Host {
         let written = aside(write).await.unwrap_or_else(|_| Err(std::io::Error::other("broken off")));
         written.map_err(|error| unreadable(&file.path(), &error))?;
         Ok(file)
+    }
+
+    /// Defines the domain that `xml` describes.
+    pub(super) async fn define(&self, xml: String) -> Result<(), Refusal> {
+        let file = self.xml_file(xml).await?;
+        Ok(self.virsh.run(CHANGE, &["define", &file.path()]).await.map(drop)?)
     }
 
     /// Asks libvirt for the path of a disk that its XML names by pool and volume.

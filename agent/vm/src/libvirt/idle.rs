@@ -8,6 +8,7 @@ use roxmltree::Document;
 use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::marks::Recorded;
+use super::memory::Memory;
 use super::virsh::CHANGE;
 use crate::instant::{Mark, View};
 
@@ -22,15 +23,23 @@ pub(super) struct Idle {
 
 impl Idle {
     /// The instant of the VM that was `seen`, if QEMU has recorded no write to `disks`. libvirt must know the checkpoint
-    /// of `since`. Any doubt is left to a job.
-    pub(super) async fn ask(host: &Host, seen: &DomainState, since: &Recorded, disks: &[&DiskImage]) -> Option<Self> {
-        if since.stamp.is_none() || since.stamp != stamp(disks.iter().copied()) {
+    /// of `since`, if any disk stores its bitmap. Any doubt is left to a job.
+    pub(super) async fn ask(
+        host: &Host,
+        seen: &DomainState,
+        since: &Recorded,
+        disks: &[&DiskImage],
+        memory: &Memory,
+    ) -> Option<Self> {
+        let (stored, others): (Vec<&DiskImage>, Vec<&DiskImage>) = disks.iter().partition(|disk| disk.tracked);
+        let is_still = others.iter().all(|disk| memory.written(disk.image.target.as_str(), since) == Some(0));
+        if !is_still || since.stamp.is_none() || since.stamp != stamp(disks.iter().copied()) {
             return None;
         }
         let vm = seen.domain.id;
         let question = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
-        let sizes = host.virsh.run(CHANGE, &question).await.ok()?;
-        let is_idle = disks.iter().all(|disk| is_unwritten(&sizes, disk.image.target.as_str()));
+        let sizes = if stored.is_empty() { String::new() } else { host.virsh.run(CHANGE, &question).await.ok()? };
+        let is_idle = stored.iter().all(|disk| is_unwritten(&sizes, disk.image.target.as_str()));
         is_idle.then(|| Self {
             vm,
             persistent: seen.persistent,
@@ -57,9 +66,11 @@ impl Idle {
 }
 
 /// When the images of `disks` were last written, if each tells that. A disk that is shrunk and enlarged again has lost
-/// data without a bit in its bitmap, but not without a write to its image.
+/// data without a bit in its bitmap, but not without a write to its image. A raw volume gives its size: QEMU cannot
+/// shrink it.
 pub(super) fn stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
-    let times: Option<Vec<String>> = disks.map(|disk| Some(disk.modified?.to_string())).collect();
+    let of = |disk: &DiskImage| disk.modified.or(disk.in_memory.then_some(disk.image.bytes.into()));
+    let times: Option<Vec<String>> = disks.map(|disk| Some(of(disk)?.to_string())).collect();
     Some(times?.join(" "))
 }
 

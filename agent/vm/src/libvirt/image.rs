@@ -8,10 +8,12 @@ use std::time::UNIX_EPOCH;
 
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::indirect::{self, is_encrypted};
 use landfall_replica::image::qcow2::{self, MAGIC};
 
 use super::domain::{Disk, Domain, Source};
 use super::layers::{self, Layer};
+use crate::faults::ENCRYPTION;
 use crate::service::{Image, ImageFormat};
 
 /// How much of disks that cannot be tracked is read anew for each recovery point. Other jobs of the VM, migrations
@@ -32,6 +34,10 @@ pub(super) struct DiskImage {
     pub read_only: bool,
     /// Whether QEMU can record in it what is written.
     pub tracked: bool,
+    /// Whether QEMU is to record that in its memory instead.
+    pub in_memory: bool,
+    /// [`Disk::index`].
+    pub index: Option<u32>,
     /// How many snapshots are within it.
     pub snapshots: u64,
     /// The image and its backing files.
@@ -41,6 +47,16 @@ pub(super) struct DiskImage {
 }
 
 impl DiskImage {
+    /// The same on a host whose VMs' monitors may be used, or not.
+    pub(super) fn with_monitor(self, is_allowed: bool) -> Self {
+        Self { in_memory: is_allowed && !self.tracked && !self.read_only, ..self }
+    }
+
+    /// Whether it is read whole for each point.
+    pub(super) fn is_untracked(&self) -> bool {
+        !self.tracked && !self.in_memory && !self.read_only
+    }
+
     /// Whether its files are still those that were found. Blocks.
     pub(super) fn has_same_layers(&self) -> bool {
         let now = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
@@ -48,10 +64,9 @@ impl DiskImage {
     }
 }
 
-/// Looks at the image of `disk`, which lies at `path`. Blocks.
-pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
+/// Refuses a disk that no instant covers, wherever it lies.
+fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
     let refused = |code, why: String| refusal(disk, code, &why);
-    let target = disk.target.parse()?;
     if disk.is_lun {
         return Err(refused("disk_is_lun", "passes SCSI commands on to a device, which no snapshot covers".to_owned())
             .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
@@ -63,6 +78,46 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
         return Err(refused("disk_transient", "forgets what was written when the VM stops".to_owned())
             .remedy(format!("remove <transient/> from it, or {}", exclude(disk))));
     }
+    Ok(())
+}
+
+/// Refuses an indirect disk that cannot be read, before anything is started for it.
+pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
+    refuse_kind(disk)?;
+    let (why, remedy) = match (disk.read_only, uses_monitor) {
+        (true, _) => ("is read-only, and only QEMU can open it", exclude(disk)),
+        (_, false) => (
+            "can be read only through QEMU's monitor",
+            format!(
+                "remove `qemu_monitor = false` from this node's file and restart its VM service, or {}",
+                exclude(disk)
+            ),
+        ),
+        _ => return Ok(()),
+    };
+    Err(refusal(disk, Code::NotSupported.word(), why).remedy(remedy))
+}
+
+/// A disk of `bytes` that only QEMU can open. Whatever its format, it is served as plain bytes.
+pub(super) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
+    let image = Image { target: disk.target.parse()?, path: path(disk)?, format: ImageFormat::Raw, bytes };
+    Ok(DiskImage {
+        read_only: false,
+        tracked: false,
+        in_memory: true,
+        index: disk.index,
+        snapshots: 0,
+        layers: layers::chain(&image.path, false),
+        modified: None,
+        image,
+    })
+}
+
+/// Looks at the image of `disk`, which lies at `path`. Blocks.
+pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
+    let refused = |code, why: String| refusal(disk, code, &why);
+    let target = disk.target.parse()?;
+    refuse_kind(disk)?;
     let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
         Some(format) => format,
         None => {
@@ -71,8 +126,14 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
         }
     };
     let unusable = |error: io::Error| {
-        refused("image_unusable", format!("cannot be read: {}: {error}", path.display()))
-            .remedy("make the image available on this node, or correct its path with `virsh edit VM`")
+        let remedy = match error.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "let root read and write the image. On NFS, export it to this host with no_root_squash: libvirt reaches \
+                 images as QEMU's user, Landfall as root"
+            }
+            _ => "make the image available on this node, or correct its path with `virsh edit VM`",
+        };
+        refused("image_unusable", format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
     };
     let mut file = File::open(path).map_err(unusable)?;
     let (bytes, snapshots, encrypted) = match format {
@@ -91,13 +152,16 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
                 )
                 .remedy(format!("stop the VM and run `{command}`")));
             }
-            ((word(24) << 32) | word(28), word(60), disk.encrypted || word(32) != 0)
+            ((word(24) << 32) | word(28), word(60), word(32) != 0)
         }
-        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, disk.encrypted),
+        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, false),
     };
     if encrypted {
-        return Err(refused("disk_encrypted", "is encrypted by QEMU, but its replica would not be".to_owned())
-            .remedy(format!("encrypt it within the guest instead, or {}", exclude(disk))));
+        return Err(refused(
+            "disk_encrypted",
+            "is encrypted, and the VM's definition names no secret for it".to_owned(),
+        )
+        .remedy(format!("add its <encryption> with `virsh edit VM`, or {}", exclude(disk))));
     }
     let image = Image { target, path: path.to_owned(), format, bytes };
     let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());
@@ -105,6 +169,8 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
         image,
         read_only: disk.read_only,
         tracked: format == ImageFormat::Qcow2 && !disk.read_only,
+        in_memory: false,
+        index: disk.index,
         snapshots,
         layers: layers::chain(path, format == ImageFormat::Qcow2),
         modified: modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_nanos()),
@@ -113,8 +179,10 @@ pub(super) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
 
 /// Where the image of `disk` is. A volume's path is asked for before.
 pub(super) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
+    let within = |below: PathBuf| Ok(if disk.encrypted { indirect::encrypted(&below) } else { below });
     match &disk.source {
-        Source::File(path) | Source::Block(path) => Ok(path.clone()),
+        Source::File(path) | Source::Block(path) => within(path.clone()),
+        Source::Network { protocol, name } => within(indirect::of_network(protocol, name)),
         Source::Volume { pool, volume } => {
             let why = format!("is the volume {} of the pool {}, which is not there", quoted(volume), quoted(pool));
             Err(refusal(disk, "image_unusable", &why).remedy("start its pool: `virsh pool-start POOL`"))
@@ -130,13 +198,15 @@ pub(super) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
 /// What keeps `domain` from being replicated, given what was found of its disks.
 pub(super) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Option<Refusal> {
     let mut faults: Vec<Refusal> = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
+    // The first one gives the code, and this one is waited for.
+    faults.sort_by_key(|fault| Code::of(fault) != Some(Code::NotMeasured));
     if domain.nvdimm {
         let why = "the VM has an NVDIMM, whose content is on no disk";
         let remedy = "use a disk instead, and remove <memory model='nvdimm'> with `virsh edit VM`";
         faults.push(Refusal::new(Class::Refused, "nvdimm", why).field("memory").remedy(remedy));
     }
-    let mut scanned: Vec<&DiskImage> =
-        found.iter().flatten().filter(|found| !found.tracked && !found.read_only).collect();
+    faults.extend(found.iter().flatten().filter(|found| is_encrypted(&found.image.path)).map(plain_replica));
+    let mut scanned: Vec<&DiskImage> = found.iter().flatten().filter(|found| found.is_untracked()).collect();
     // The largest are refused, as many as it takes: without them the others are few enough.
     scanned.sort_by_key(|found| found.image.bytes);
     let mut bytes = 0;
@@ -160,6 +230,15 @@ pub(super) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Op
         remedy: Some([all.remedy, next.remedy].into_iter().flatten().collect::<Vec<String>>().join("; ")),
         ..all
     }))
+}
+
+fn plain_replica(found: &DiskImage) -> Refusal {
+    let target = &found.image.target;
+    let message =
+        format!("disk '{target}' is encrypted by QEMU, but its replica, spool and scratch files would not be");
+    Refusal::new(Class::Refused, "disk_encrypted", message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(format!(
+        "accept that: `landfall vm enable ... --decrypted`, or exclude it: `landfall vm enable ... --exclude {target}`"
+    ))
 }
 
 /// A disk in which QEMU cannot record what is written, and how to change that.
@@ -192,6 +271,7 @@ pub(super) fn untracked(domain: &Domain, image: &Image) -> Refusal {
             domain.id
         )
     };
+    let remedy = format!("remove `qemu_monitor = false` from this node's file and restart its VM service; or {remedy}");
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
@@ -249,7 +329,6 @@ mod tests {
             (disk(|disk| disk.format = "vmdk".to_owned()), &path, "disk_format", "qemu-img convert -f vmdk"),
             (disk(|_| {}), &old, "image_too_old", "qemu-img amend -f qcow2 -o compat=1.1"),
             (disk(|_| {}), &luks, "disk_encrypted", "--exclude vda"),
-            (disk(|disk| disk.encrypted = true), &path, "disk_encrypted", "within the guest"),
             (disk(|_| {}), &folder.path().join("none"), "image_unusable", "virsh edit"),
         ] {
             let refusal = inspect(&disk, path).unwrap_err();
@@ -273,6 +352,20 @@ mod tests {
         let refusal = of(UNTRACKED_MAX + 1).unwrap();
         assert_eq!(refusal.code, "untracked_disk");
         assert!(refusal.remedy.unwrap().contains("virsh blockcopy 6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001 vda --dest"));
+    }
+
+    #[test]
+    fn an_encrypted_disk_needs_consent_unless_it_is_excluded_or_replicated_already() {
+        let found = ["vda", "vdb"]
+            .map(|target| indirect(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40));
+        let (domain, vdb) = (parse(EXAMPLE), ["vdb".parse().unwrap()]);
+        let refusal = fault(&domain, &found);
+        let disks = vec![landfall_proto::model::DiskSpec { target: "vda".parse().unwrap(), bytes: 1 }];
+        let (name, launch) = (domain.vm_name().unwrap(), Default::default());
+        let sent = landfall_proto::model::VmSpec { id: domain.id, name, disks, adapters: Vec::new(), launch };
+        assert!(fault_without(refusal.clone(), &vdb).unwrap().remedy.unwrap().contains("--decrypted"));
+        assert_eq!(crate::faults::fault_of_sent(refusal.clone(), &[], &sent), refusal, "vdb was added later");
+        assert_eq!(crate::faults::fault_of_sent(refusal, &vdb, &sent), None);
     }
 
     #[test]

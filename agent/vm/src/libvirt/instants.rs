@@ -16,12 +16,14 @@ use super::guest::FrozenGuest;
 use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::job::{Begun, Job, Running};
-use super::off::{Off, Untouched, is_off};
+use super::last_writes::Shutdown;
+use super::off::{Off, is_off};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns};
+use super::untouched::Untouched;
 use super::virsh::{ASK, CHANGE, Failure};
-use crate::directory::HOLD_MAX;
 use crate::instant::{Asked, Instant, Mark, Note};
+use crate::service::HOLD_MAX;
 use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 
 /// The most instants at a time: open ones and those that wait. A backup window has fewer.
@@ -59,6 +61,8 @@ struct Entry {
 enum Held {
     Running(Running),
     Off(Box<Off>),
+    /// Nothing is read: the guest is about to shut down.
+    Shutdown(Box<Shutdown>),
 }
 
 impl Instants {
@@ -96,10 +100,47 @@ impl Instants {
 
     async fn take(self: Arc<Self>, vm: VmId, hold: Duration, asked: Option<Asked>) -> Result<Instant, Refusal> {
         let id = FreezeId(self.host.numbers.next()?);
+        self.hold(id, vm, hold, Box::pin(self.read(id, vm, asked))).await
+    }
+
+    /// Keeps the last writes of `vm` if it shuts down within `hold`, until what is given is thawed. `None` if that takes
+    /// nothing, or cannot be had: then its disks are compared.
+    pub(super) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
+        let known = self.catalog.get(vm).ok()?;
+        let has_some = known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+        if !(self.host.uses_monitor && has_some && known.domain.run.is_some()) {
+            return None;
+        }
+        let id = FreezeId(self.host.numbers.next().ok()?);
+        let this = self.clone();
+        let begun = tokio::spawn(async move {
+            let begin = async {
+                let seen = this.host.query(vm).await?;
+                let found = this.host.images(&seen.domain).await.into_iter().flatten().collect();
+                let least = this.host.scratch.reserve()?;
+                let job = Shutdown::begin(&this.host, &this.catalog, id.0, &seen, found).await?;
+                let lost = || Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes");
+                Ok((Held::Shutdown(Box::new(job.ok_or_else(lost)?)), id, least))
+            };
+            this.hold(id, vm, hold, begin).await
+        });
+        let compared =
+            |refusal: &Refusal| tracing::warn!(%vm, %refusal, "the VM's disks will be compared once it is off");
+        begun.await.ok()?.inspect_err(compared).ok()
+    }
+
+    /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
+    async fn hold<T>(
+        self: &Arc<Self>,
+        id: FreezeId,
+        vm: VmId,
+        hold: Duration,
+        begin: impl Future<Output = Result<(Held, T, u64), Refusal>>,
+    ) -> Result<T, Refusal> {
         self.enter(id, vm)?;
         let taken = async {
             let turn = self.turns.take(vm, TURN_PATIENCE).await?;
-            let (held, instant, least) = self.read(id, vm, asked).await?;
+            let (held, instant, least) = begin.await?;
             Ok(((held, turn), instant, least))
         };
         let (held, instant, least) = match taken.await {
@@ -142,7 +183,7 @@ impl Instants {
 
     /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
     async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
-        let host = &*self.host;
+        let host = &self.host;
         let mut known = self.catalog.get(vm)?;
         if known.domain.role == VmRole::Replica {
             return Err(Refusal::new(Class::Refused, "vm_is_replica", format!("VM {vm} is a replica on this node"))
@@ -156,14 +197,13 @@ impl Instants {
             self.catalog.poll(host).await?;
             known = self.catalog.get(vm)?;
         }
-        let looked = host.images(&seen.domain, Arc::default()).await;
+        let looked = host.images(&seen.domain).await;
         // A disk that cannot be read may be one that is not replicated.
         let (found, faults): (Vec<_>, Vec<_>) = looked.into_iter().partition(Result::is_ok);
         let found: Vec<DiskImage> = found.into_iter().flatten().collect();
         if let (true, Some(Err(fault))) = (found.is_empty(), faults.into_iter().next()) {
             return Err(fault);
         }
-        let since = asked.and_then(|asked| asked.since);
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
@@ -186,9 +226,7 @@ impl Instants {
                     seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
                 let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
                 let images = found.iter().map(|found| found.image.clone()).collect();
-                let (off, mut views) = Off::begin(host, known.run, seen, &found, since, asked.is_some()).await?;
-                let unchanged = since.is_some_and(|mark| self.untouched.since(&off, mark));
-                views.iter_mut().for_each(|view| view.unchanged = unchanged);
+                let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
                 (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
             };
         // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
@@ -302,6 +340,10 @@ impl Instants {
             Held::Running(Running::Job(job)) => job.end(&self.host, marks).await,
             Held::Running(Running::Idle(idle)) => {
                 idle.end(&self.host, marks).await;
+                true
+            }
+            Held::Shutdown(job) => {
+                job.end(&self.host, &self.catalog).await;
                 true
             }
             Held::Off(off) => {

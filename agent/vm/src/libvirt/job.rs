@@ -8,22 +8,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant as Moment, sleep};
 
 use super::checkpoints::{Script, redefinition, stale};
 use super::covered;
-use super::edits::escaped;
-use super::guard::{Armed, SOCKET, end_job, job_socket};
+use super::guard::{Armed, end_job, job_socket};
 use super::host::{DomainState, Host, XmlFile};
 use super::idle::{self, Idle};
 use super::image::DiskImage;
 use super::marks::{OURS, Recorded};
-use super::virsh::{CHANGE, Trouble};
+use super::memory::{Memory, remove_unmarked};
+use super::sockets::socket;
+use super::virsh::{CHANGE, Failure, Trouble};
 use crate::aside::aside;
 use crate::instant::{Asked, Mark, View};
 use crate::service::Image;
+use crate::xml::escaped;
 
 /// The name under which a server offers what has changed.
 const CHANGED: &str = "changed";
@@ -40,6 +42,7 @@ pub(super) struct Job {
     socket: String,
     /// The name of its bitmaps; none where QEMU can record the writes of no disk.
     own: Option<String>,
+    memory: Memory,
     seen: DomainState,
     found: Vec<DiskImage>,
     files: Vec<PathBuf>,
@@ -84,11 +87,13 @@ impl Job {
         found: Vec<DiskImage>,
         (asked, watched): (Asked, Option<u64>),
     ) -> Result<Begun, Refusal> {
-        let (vm, socket) = (seen.domain.id, socket_name(number));
-        let path = folder(&host.domains, &seen.domain.name, seen.domain.run.unwrap_or_default())?.join(&socket);
+        let vm = seen.domain.id;
+        let (socket, path) = socket(host, &seen.domain, number)?;
+        let memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
+        host.last_writes.forget(vm);
         // Another node may have given the same number to a VM that has come here.
         let prefix = format!("{OURS}{}-", host.node);
-        let own = found.iter().any(|found| found.tracked).then(|| format!("{prefix}{number}"));
+        let own = (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
         let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
             let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
             let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
@@ -96,9 +101,9 @@ impl Job {
             Recorded { disks: known.map(layers).collect(), ..since.clone() }
         });
         let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
-        let mut job = Self { vm, socket, own, seen, found, files };
+        let mut job = Self { vm, socket, own, memory, seen, found, files };
         host.guard.arm(&job.armed())?;
-        let opened = job.open(host, number, &path, since.filter(|since| !since.disks.is_empty()), asked).await;
+        let opened = job.open(host, number, &path, since, asked).await;
         let images = job.found.iter().map(|found| found.image.clone()).collect();
         match opened {
             Ok((views, None)) => Ok(Begun { running: Running::Job(Box::new(job)), views, images }),
@@ -116,16 +121,22 @@ impl Job {
     /// The instant without a job, if nothing was written `since`. Then libvirt forgets the checkpoint again.
     async fn idle(&self, host: &Host, since: &Recorded) -> Result<Option<Idle>, Refusal> {
         // A job withdraws checkpoints that were left over, and gives a disk with other layers a bitmap in one file.
-        let is_plain = !since.shared && self.seen.checkpoints.len() == 1 && self.seen.domain.marks.contains(since);
+        let declared = usize::from(!since.disks.is_empty());
+        let is_tidy = self.seen.checkpoints.len() == declared && self.memory.stale(&self.seen.domain.marks).is_empty();
+        let is_plain = !since.shared && is_tidy && self.seen.domain.marks.contains(since);
         let disks: Vec<&DiskImage> = read(&self.found).collect();
-        if !is_plain || !disks.iter().all(|found| since.disks.contains_key(found.image.target.as_str())) {
+        let has_bitmap = |found: &&DiskImage| found.in_memory || since.disks.contains_key(found.image.target.as_str());
+        if !is_plain || !disks.iter().all(has_bitmap) {
             return Ok(None);
         }
-        let Some(idle) = Idle::ask(host, &self.seen, since, &disks).await else { return Ok(None) };
+        let Some(idle) = Idle::ask(host, &self.seen, since, &disks, &self.memory).await else { return Ok(None) };
         if !self.has_same_layers().await {
             return Ok(None);
         }
-        host.virsh.run(CHANGE, &["checkpoint-delete", &self.vm.to_string(), &since.checkpoint, "--metadata"]).await?;
+        if declared > 0 {
+            let command = ["checkpoint-delete", &self.vm.to_string(), &since.checkpoint, "--metadata"];
+            host.virsh.run(CHANGE, &command).await?;
+        }
         Ok(Some(idle))
     }
 
@@ -143,7 +154,7 @@ impl Job {
         mut since: Option<Recorded>,
         asked: Asked,
     ) -> Result<(Vec<View>, Option<Idle>), Refusal> {
-        if let Some(mark) = &since {
+        if let Some(mark) = since.as_mut().filter(|since| !since.disks.is_empty()) {
             let file = redefinition(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
             let command =
                 ["checkpoint-create", &self.vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
@@ -151,7 +162,7 @@ impl Job {
                 Ok(_) => self.seen.checkpoints.push(mark.checkpoint.clone()),
                 Err(failure) if failure.trouble == Trouble::TrackingLost => {
                     tracing::warn!(vm = %self.seen.domain.name, %failure, "what was written to the VM is not known");
-                    since = None;
+                    mark.disks.clear();
                 }
                 Err(failure) => return Err(failure.into()),
             }
@@ -161,7 +172,13 @@ impl Job {
         {
             return Ok((read(&self.found).map(Idle::view).collect(), Some(idle)));
         }
-        let plan = Plan { number, socket, found: &self.found, since: since.as_ref(), own: self.own.as_deref() };
+        if let Some(own) = self.own.as_ref().filter(|_| self.memory.is_used()) {
+            host.guard.arm(&Armed::Bitmap(self.vm, own.clone()))?;
+            self.memory.begin(&host.guard.awaited(&host.virsh), own).await;
+        }
+        let stored = since.as_ref().filter(|since| !since.disks.is_empty());
+        let plan =
+            Plan { number, socket, found: &self.found, since: stored, own: self.checkpoint().map(String::as_str) };
         plan.begin(host, self.vm).await?;
         // No pull can end while the job is open.
         let is_same = self.has_same_layers().await;
@@ -172,11 +189,33 @@ impl Job {
             view
         };
         let mut views: Vec<View> = read(&self.found).map(view).collect();
-        if let Some(since) = since.as_ref().filter(|since| since.shared) {
+        if let Some(since) = stored.filter(|since| since.shared) {
             let now = covered::written(&views, &self.found).await;
             covered::verify(host, self.vm, since, &now, &mut views).await;
         }
+        if let Some(since) = &since {
+            self.show_memory(host, since, &mut views).await;
+        }
         Ok((views, None))
+    }
+
+    /// Gives the `views` the changes that QEMU has in its memory.
+    async fn show_memory(&self, host: &Host, since: &Recorded, views: &mut [View]) {
+        let mut exports = self.memory.export(&host.virsh, since, CHANGED).await.unwrap_or_else(|failure| {
+            tracing::warn!(vm = %self.seen.domain.name, %failure, "what was written to the VM is not known");
+            BTreeMap::new()
+        });
+        for view in views {
+            if let Some(export) = exports.remove(view.target.as_str()) {
+                view.export = export;
+                view.changed = Some(format!("qemu:dirty-bitmap:{CHANGED}"));
+            }
+        }
+    }
+
+    /// The name of its bitmaps, if libvirt stores any of them.
+    fn checkpoint(&self) -> Option<&String> {
+        self.own.as_ref().filter(|_| self.found.iter().any(|found| found.tracked))
     }
 
     /// Whether the VM is still read through this job: then everything that was read is of one instant.
@@ -193,7 +232,9 @@ impl Job {
         let held = self.is_held(host).await;
         let is_clean = held && {
             let kept = self.record(host, marks).await;
-            self.abort(host, kept.as_ref().unwrap_or(&self.seen.domain.marks)).await
+            let kept = kept.as_ref().unwrap_or(&self.seen.domain.marks);
+            let is_swept = self.memory.sweep(&host.virsh, kept).await;
+            self.abort(host, kept).await && is_swept
         };
         self.close(host, is_clean).await;
         held
@@ -204,7 +245,14 @@ impl Job {
         let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
         let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
         let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
-        let own = Recorded { mark, checkpoint, disks, shared: false, stamp: idle::stamp(read(&self.found)) };
+        let own = Recorded {
+            mark,
+            checkpoint,
+            disks,
+            in_memory: self.memory.begun(),
+            shared: false,
+            stamp: idle::stamp(read(&self.found)),
+        };
         let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
         if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
             tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
@@ -218,17 +266,31 @@ impl Job {
 
     /// Ends the job, as far as it is still there.
     async fn close(self, host: &Arc<Host>, is_clean: bool) {
-        if !is_clean && let Err(failure) = end_job(&host.virsh, self.vm, &self.socket).await {
+        if !is_clean && let Err(failure) = self.end_now(host).await {
             // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
             tracing::warn!(vm = %self.vm, %failure, "a backup job is ended as soon as libvirt answers");
             let host = host.clone();
             tokio::spawn(async move {
-                super::guard::end(&host.virsh, &self.armed()).await;
+                for armed in [self.armed()].into_iter().chain(self.armed_bitmap()) {
+                    super::guard::end(&host.virsh, &armed).await;
+                }
                 self.release(&host);
             });
             return;
         }
         self.release(host);
+    }
+
+    async fn end_now(&self, host: &Host) -> Result<(), Failure> {
+        end_job(&host.virsh, self.vm, &self.socket).await?;
+        match self.armed_bitmap() {
+            Some(Armed::Bitmap(vm, name)) => remove_unmarked(&host.virsh, vm, &name).await,
+            _ => Ok(()),
+        }
+    }
+
+    fn armed_bitmap(&self) -> Option<Armed> {
+        self.own.clone().filter(|_| self.memory.is_used()).map(|own| Armed::Bitmap(self.vm, own))
     }
 
     fn armed(&self) -> Armed {
@@ -237,6 +299,7 @@ impl Job {
 
     fn release(&self, host: &Host) {
         host.guard.disarm(&self.armed());
+        self.armed_bitmap().iter().for_each(|armed| host.guard.disarm(armed));
         self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
@@ -244,7 +307,7 @@ impl Job {
     /// went well, up to the files of the job.
     async fn abort(&self, host: &Host, kept: &[Recorded]) -> bool {
         let (mut script, earlier) = (Script::default(), &self.seen.domain.marks);
-        for name in self.seen.checkpoints.iter().chain(&self.own).collect::<BTreeSet<_>>() {
+        for name in self.seen.checkpoints.iter().chain(self.checkpoint()).collect::<BTreeSet<_>>() {
             let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
             script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
         }
@@ -331,57 +394,4 @@ impl Plan<'_> {
 /// The disks that are read from the job's server.
 fn read(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
     found.iter().filter(|found| !found.read_only)
-}
-
-/// libvirt's folder for the run `run` of the VM `name`: it has that number and the beginning of the name. A power cut
-/// leaves the folders of other VMs behind, whose numbers are given again.
-fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
-    let prefix = format!("domain-{run}-");
-    let entries = std::fs::read_dir(domains).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let is_beginning = |short: &[u8]| name.as_bytes().starts_with(short);
-    let own =
-        entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
-    // The longest, because `web` begins `web2`.
-    own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
-        let message = format!("libvirt's folder of VM {name} is not in {}", domains.display());
-        Refusal::new(Class::Failed, "no_domain_folder", message)
-            .remedy("run the VM service as root, and on the host itself if it runs in a container")
-    })
-}
-
-/// The name of the socket `number`, in few characters: its path has at most 107, and libvirt leaves room for
-/// `monitor.sock`.
-pub(super) fn socket_name(number: u64) -> String {
-    const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
-    let (mut rest, mut text) = (number, Vec::new());
-    while rest > 0 || text.is_empty() {
-        text.push(DIGITS[(rest % 36) as usize]);
-        rest /= 36;
-    }
-    text.reverse();
-    format!("{SOCKET}{}", String::from_utf8_lossy(&text))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_socket_is_in_the_folder_of_this_vm_whatever_a_power_cut_has_left() {
-        let domains = tempfile::tempdir().unwrap();
-        for left in ["1-mail", "1-web", "1-web2", "1-web23", "12-web2", "1-a-name-of-more-than-"] {
-            std::fs::create_dir(domains.path().join(format!("domain-{left}"))).unwrap();
-        }
-        for (name, own) in [("web", "web"), ("web2", "web2"), ("a-name-of-more-than-twenty", "a-name-of-more-than-")] {
-            assert_eq!(folder(domains.path(), name, 1), Ok(domains.path().join(format!("domain-1-{own}"))));
-        }
-        assert_eq!(folder(domains.path(), "erp", 1).unwrap_err().code, "no_domain_folder");
-    }
-
-    #[test]
-    fn a_socket_is_named_as_shortly_as_the_monitor() {
-        assert_eq!([0, 35, 36].map(socket_name), ["lf-0", "lf-z", "lf-10"]);
-        let name = socket_name(2_800_000_000_000);
-        assert!(name.len() <= "monitor.sock".len(), "{name}");
-    }
 }

@@ -14,10 +14,10 @@ use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::origin::Origin;
 use super::replicas::{boot_disk, machine_disk};
-use super::retired::REPLICAS;
 use super::virsh::ASK;
 use crate::aside::blocking;
 use crate::instant::Note;
+use crate::retired::REPLICAS;
 use crate::service::{BOOT_FILES, Image, ImageFormat};
 use crate::vm_path::{durable, unreadable};
 
@@ -39,6 +39,11 @@ impl Description {
     /// The words by which `virsh` gives the XML of `vm` that another host needs.
     pub(super) fn question(vm: &str) -> [&str; 4] {
         ["dumpxml", "--inactive", "--security-info", vm]
+    }
+
+    /// The VM as it would start next.
+    pub(super) fn stored(&self) -> &str {
+        &self.stored
     }
 
     /// Out of what a plain `dumpxml` prints, that XML, and what `dominfo` prints.

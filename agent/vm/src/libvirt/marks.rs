@@ -4,14 +4,14 @@
 //! such a continuation from a whole bitmap, and `blockpull` or `qemu-img convert` leave it alone. So a mark names the files
 //! that each disk had, and [`Recorded::layers`] trusts a bitmap only if its beginning is still among them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::id::Root;
 use roxmltree::Node;
 
-use super::edits::escaped;
 use super::image::DiskImage;
 use crate::instant::Mark;
+use crate::xml::escaped;
 
 /// The namespace of the marks, and the key by which `virsh metadata` finds them.
 pub(super) const MARKS: &str = "urn:landfall:marks";
@@ -27,6 +27,8 @@ pub(super) struct Recorded {
     pub checkpoint: String,
     /// The disks that have one, each with its layers at the time, top first. Version 0.1.0 recorded no layers.
     pub disks: BTreeMap<String, Vec<String>>,
+    /// The disks that have one in QEMU's memory instead.
+    pub in_memory: BTreeSet<String>,
     /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
     pub shared: bool,
     /// When the images were last written before the mark: see [`super::idle::stamp`].
@@ -70,7 +72,8 @@ fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
     let (disks, shared) =
         (node.attribute("disks")?.split_whitespace().map(disk).collect(), node.has_attribute("shared"));
     let stamp = node.attribute("stamp").map(str::to_owned);
-    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, shared, stamp })
+    let in_memory = node.attribute("memory").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
+    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, in_memory, shared, stamp })
 }
 
 fn mark(hex: &str) -> Option<Mark> {
@@ -86,16 +89,19 @@ fn mark(hex: &str) -> Option<Mark> {
 
 /// The marks as `virsh metadata --set` takes them.
 pub(super) fn written(marks: &[Recorded]) -> String {
-    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, shared, stamp }| {
+    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, in_memory, shared, stamp }| {
         let (targets, layers): (Vec<&str>, Vec<String>) =
             disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
         let [checkpoint, targets, layers] =
             [checkpoint, &targets.join(" "), &layers.join(" ")].map(|text| escaped(text));
         let shared = if *shared { " shared='yes'" } else { "" };
         let stamp = stamp.as_ref().map(|stamp| format!(" stamp='{}'", escaped(stamp))).unwrap_or_default();
+        let memory = Vec::from_iter(in_memory.iter().map(String::as_str)).join(" ");
+        let memory = if memory.is_empty() { memory } else { format!(" memory='{}'", escaped(&memory)) };
         let content = mark.0;
         format!(
-            "<mark content='{content}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'{shared}{stamp}/>"
+            "<mark content='{content}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'\
+             {memory}{shared}{stamp}/>"
         )
     });
     format!("<marks>{}</marks>", each.collect::<String>())
@@ -114,13 +120,21 @@ mod tests {
             mark: Mark(Root([0xa5; 32])),
             checkpoint: "landfall-r1-7".to_owned(),
             disks: disks.map(|(target, layers)| (target.to_owned(), layers)).into(),
+            in_memory: ["vdc".to_owned(), "vdd".to_owned()].into(),
             shared: true,
             stamp: Some("17 4".to_owned()),
         };
         let checkpoint = "landfall-r2-9".to_owned();
         let marks = [
             first,
-            Recorded { mark: Mark(Root([1; 32])), checkpoint, disks: BTreeMap::new(), shared: false, stamp: None },
+            Recorded {
+                mark: Mark(Root([1; 32])),
+                checkpoint,
+                disks: BTreeMap::new(),
+                in_memory: BTreeSet::new(),
+                shared: false,
+                stamp: None,
+            },
         ];
         // The prefix is libvirt's: it puts the key in front of what it was given.
         let inner = written(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");

@@ -1,6 +1,7 @@
 //! What people should know of a VM that can be replicated.
 
 use landfall_proto::refusal::quoted;
+use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
 use super::image::untracked;
@@ -29,9 +30,22 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
         );
         note("internal_snapshots", message, format!("before you revert to one, run `landfall vm disable {}`", domain.id))
     });
-    let whole = found().filter(|found| !found.tracked && !found.read_only).map(|found| {
+    let whole = found().filter(|found| found.is_untracked()).map(|found| {
         let refusal = untracked(domain, &found.image);
         note("untracked_disk", refusal.message, refusal.remedy.unwrap_or_default())
     });
-    bound.chain(snapshots).chain(whole).collect()
+    let resting = found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
+    let resting = resting.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
+        let message = format!(
+            "the VM is off, and disk {} {} is found at the VM's next start, by the weekly check, or before a planned \
+             failover",
+            quoted(found.image.target.as_str()),
+            match network_name(&found.image.path) {
+                Some(_) => "is not read again: what another program writes",
+                None => "is read again only if this host writes to it: what another host writes",
+            }
+        );
+        note("volume_at_rest", message, format!("after such a write, run `landfall vm resync {}`", domain.id))
+    });
+    bound.chain(snapshots).chain(whole).chain(resting).collect()
 }

@@ -1,34 +1,39 @@
-//! An instant of a VM that is off: `qemu-nbd` serves its images, each with the bitmap that QEMU left in it.
+//! An instant of a VM that is off: `qemu-nbd` serves its images, each with the bitmap that QEMU left in it. A
+//! helper serves an indirect disk.
 //!
 //! The images are not locked, so that the VM can be started. Then the instant has not held. A VM that was restored or
 //! migrated while paused is read this way too: until it is resumed its QEMU has let go of the images, and begins no job.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::FileStamp;
-use landfall_replica::image::qemu::{QEMU_NBD, file_name, missing};
-use landfall_replica::image::skip::QUIET_NANOS;
-use parking_lot::Mutex;
+use landfall_replica::image::indirect::{is_indirect, stored_in};
+use landfall_replica::image::qemu::{QEMU_NBD, missing, options};
+use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant as Moment, sleep};
 
 use super::covered::{self, Written};
+use super::disk_server::Helper;
 use super::guard::Armed;
 use super::host::{DomainState, Host};
+use super::idle::Idle;
 use super::image::DiskImage;
+use super::last_writes::LAST;
 use super::layers::has_writer;
 use super::marks::Recorded;
+use super::sockets::socket_name;
+use super::untouched::{Stamps, Untouched};
 use super::virsh::ASK;
-use crate::aside::{BrokeOff, aside};
-use crate::instant::{Mark, View};
+use crate::aside::aside;
+use crate::instant::{Asked, Mark, View};
 use crate::service::Image;
 
 /// How long it may take until it answers.
@@ -38,49 +43,23 @@ const POLL: Duration = Duration::from_millis(10);
 /// The most connections to one server: the agent reads a disk on several.
 const CLIENTS: &str = "--shared=16";
 
-/// What the file system says of each image and backing file; nothing of a device.
-type Stamps = Vec<(PathBuf, Option<FileStamp>)>;
-
 /// An instant of a VM that is off.
 #[derive(Debug)]
 pub(super) struct Off {
     /// The VM.
     pub vm: VmId,
-    /// The number of its run, which changes when it is started.
-    pub run: u64,
     seen: DomainState,
     /// The images that the VM writes.
     written_to: Vec<PathBuf>,
     since: Option<Recorded>,
     /// What the bitmaps of that mark have recorded.
     written: Written,
+    /// Its disks when the instant began.
     stamps: Stamps,
-    /// Whether any later write would change the stamps: all images are files, and none was written just now.
+    /// Whether any later write would change the stamps.
     quiet: bool,
     servers: Vec<Server>,
-}
-
-/// The marks that were set while a VM was off, with its run and its images as they were. No bitmap can be begun then:
-/// without this, a VM that has not run since its first copy would be read whole for each point.
-#[derive(Debug, Default)]
-pub(super) struct Untouched(Mutex<BTreeMap<VmId, (Mark, u64, Stamps)>>);
-
-impl Untouched {
-    /// The most VMs that are remembered.
-    const MAX: usize = 4096;
-
-    /// Whether nothing was written between `mark` and the instant `off`.
-    pub(super) fn since(&self, off: &Off, mark: Mark) -> bool {
-        self.0.lock().get(&off.vm).is_some_and(|known| *known == (mark, off.run, off.stamps.clone()))
-    }
-
-    fn record(&self, off: &Off, mark: Mark) {
-        let mut all = self.0.lock();
-        if all.len() >= Self::MAX {
-            all.pop_first();
-        }
-        all.insert(off.vm, (mark, off.run, off.stamps.clone()));
-    }
+    helpers: Vec<Helper>,
 }
 
 #[derive(Debug)]
@@ -91,39 +70,37 @@ struct Server {
 }
 
 impl Off {
-    /// Serves the disks of the VM that was `seen`, with what was written since the mark. Without `served`, the disks are
-    /// only watched, for an agent that reads the files.
+    /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
+    /// are only watched, for an agent that reads the files.
     pub(super) async fn begin(
-        host: &Host,
+        host: &Arc<Host>,
         run: u64,
         seen: DomainState,
         found: &[DiskImage],
-        since: Option<Mark>,
-        served: bool,
+        asked: Option<Asked>,
+        untouched: &Untouched,
     ) -> Result<(Self, Vec<View>), Refusal> {
-        let vm = seen.domain.id;
-        let layers = found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone());
-        let stamps = stamps(layers.collect()).await;
-        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned();
-        let now = i128::from(host.clock.wall().0) * 1_000_000;
-        let is_quiet = |stamp: FileStamp| now - stamp.mtime_nanos > QUIET_NANOS;
-        let quiet = !stamps.is_empty() && stamps.iter().all(|(_, stamp)| stamp.is_some_and(is_quiet));
-        let (written_to, written) = (written_to(found), Written::new());
-        let mut off = Self { vm, run, seen, written_to, since, written, stamps, quiet, servers: Vec::new() };
+        let (vm, since) = (seen.domain.id, asked.and_then(|asked| asked.since));
+        let stamps = Stamps::of(host, vm, run, found).await;
+        let unchanged = since.is_some_and(|mark| untouched.since(vm, mark, &stamps));
+        let is_unread = unchanged && asked.is_some_and(|asked| asked.skips_unchanged);
+        let fronts = since.map(|mark| host.last_writes.since(vm, mark, &stamps)).unwrap_or_default();
+        let mut off = Self {
+            vm,
+            written_to: written_to(found),
+            since: seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
+            written: Written::new(),
+            quiet: stamps.are_quiet(i128::from(host.clock.wall().0) * 1_000_000),
+            servers: Vec::new(),
+            helpers: Vec::new(),
+            seen,
+            stamps,
+        };
         let mut views = Vec::new();
-        for found in found.iter().filter(|_| served) {
-            // `qemu-nbd` offers the bitmap of one layer.
-            let is_whole = |since: &&Recorded| {
-                let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
-                since.layers(found, false) == Some(1) && top == Some(true)
-            };
-            let bitmap = off.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone());
-            let view = match off.serve(host, &found.image, bitmap.as_deref()).await {
-                Err(refusal) if bitmap.is_some() => {
-                    tracing::warn!(vm = %off.seen.domain.name, %refusal, "what was written to the VM is not known");
-                    off.serve(host, &found.image, None).await
-                }
-                served => served,
+        for found in found.iter().filter(|_| asked.is_some()) {
+            let view = match is_unread && is_indirect(&found.image.path) {
+                true => Ok(Idle::view(found)),
+                false => off.show(host, found, fronts.get(found.image.target.as_str())).await,
             };
             match view {
                 Ok(view) => views.push(view),
@@ -133,15 +110,51 @@ impl Off {
                 }
             }
         }
+        let (last, mut views): (Vec<View>, Vec<View>) =
+            views.into_iter().partition(|view| fronts.contains_key(view.target.as_str()));
         off.written = covered::written(&views, found).await;
         if let Some(since) = off.since.as_ref().filter(|since| since.shared) {
             covered::verify(host, vm, since, &off.written, &mut views).await;
         }
+        views.extend(last);
+        views.iter_mut().for_each(|view| view.unchanged = unchanged);
         Ok((off, views))
     }
 
-    async fn serve(&mut self, host: &Host, image: &Image, bitmap: Option<&str>) -> Result<View, Refusal> {
-        let name = super::job::socket_name(host.numbers.next()?);
+    /// Serves one disk, with the bitmap of its `front` or its own.
+    async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
+        let mut plain = options(&found.image.path, found.image.format);
+        if is_indirect(&found.image.path) {
+            let helper =
+                Helper::start(host, self.seen.description.stored(), found.image.target.as_str(), false).await?;
+            let view = helper.view.clone();
+            self.helpers.push(helper);
+            if front.is_none() {
+                return Ok(view);
+            }
+            let server = json!({ "type": "unix", "path": view.socket });
+            plain = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
+        }
+        // `qemu-nbd` offers the bitmap of one layer.
+        let is_whole = |since: &&Recorded| {
+            let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
+            since.layers(found, false) == Some(1) && top == Some(true)
+        };
+        let (file, bitmap) = match front {
+            Some(front) => (behind(front, &plain), Some(LAST.to_owned())),
+            None => (plain.clone(), self.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone())),
+        };
+        match self.serve(host, &found.image, &file, bitmap.as_deref()).await {
+            Err(refusal) if bitmap.is_some() => {
+                tracing::warn!(vm = %self.seen.domain.name, %refusal, "what was written to the VM is not known");
+                self.serve(host, &found.image, &plain, None).await
+            }
+            served => served,
+        }
+    }
+
+    async fn serve(&mut self, host: &Host, image: &Image, file: &Value, bitmap: Option<&str>) -> Result<View, Refusal> {
+        let name = socket_name(host.numbers.next()?);
         let socket = host.private.join(&name);
         let mut command = Command::new(QEMU_NBD);
         command.args(["--persistent", "--read-only", CLIENTS, "--socket"]).arg(&socket);
@@ -150,7 +163,7 @@ impl Off {
             command.args(["--bitmap", bitmap]);
         }
         command
-            .arg(file_name(&image.path, image.format))
+            .arg(format!("json:{file}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -177,12 +190,11 @@ impl Off {
     /// Whether the VM was off until now and nobody has written its images. `run` is the number of its run now.
     pub(super) async fn is_held(&self, host: &Host, run: Option<u64>) -> bool {
         let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
-        let paths = self.stamps.iter().map(|(path, _)| path.clone()).collect();
         let is_still = match self.seen.domain.run {
             None => state.is_ok_and(|state| state.trim() == "shut off"),
             Some(_) => state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.written_to.clone()).await,
         };
-        is_still && run == Some(self.run) && stamps(paths).await == self.stamps
+        is_still && run == Some(self.stamps.run) && self.stamps.hold().await
     }
 
     /// Ends it, and has the first mark remembered where there is one. Whether the instant held until now.
@@ -196,8 +208,9 @@ impl Off {
         let held = self.is_held(host, run).await;
         if let Some((mark, keep)) = marks.filter(|_| held) {
             if self.quiet {
-                untouched.record(&self, mark);
+                untouched.record(self.vm, mark, self.stamps.clone());
             }
+            host.last_writes.add(self.vm, mark, keep);
             self.share(host, mark, keep).await;
         }
         self.close(host).await;
@@ -226,6 +239,7 @@ impl Off {
             host.guard.disarm(&armed);
             _ = fs::remove_file(socket);
         }
+        futures_util::future::join_all(self.helpers.drain(..).map(Helper::end)).await;
     }
 }
 
@@ -235,16 +249,17 @@ pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
 }
 
 fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {
-    found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect()
+    found.iter().filter(|found| !found.read_only).map(|found| stored_in(&found.image.path).to_owned()).collect()
 }
 
 async fn is_let_go(images: Vec<PathBuf>) -> bool {
     aside(move || !images.iter().any(|image| has_writer(image))).await.unwrap_or(false)
 }
 
-async fn stamps(paths: Vec<PathBuf>) -> Stamps {
-    let read = move || paths.into_iter().map(|path| (path.clone(), FileStamp::of(&path).ok().flatten())).collect();
-    aside(read).await.unwrap_or_else(|BrokeOff| Vec::new())
+/// The disk `below`, read through the empty qcow2 image `front`.
+fn behind(front: &Path, below: &Value) -> Value {
+    let front = json!({ "driver": "file", "filename": front.to_string_lossy() });
+    json!({ "driver": "qcow2", "file": front, "backing": below })
 }
 
 /// Whether the server speaks. It listens already before it has opened the image and found the bitmap.

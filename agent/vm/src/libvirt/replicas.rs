@@ -18,7 +18,6 @@ mod domains;
 mod homecoming;
 pub(super) mod hook;
 pub mod host;
-pub mod launching;
 pub mod machine_disk;
 pub(super) mod origin;
 mod rehearsal;
@@ -43,21 +42,20 @@ use landfall_replica::image::durable::{folder_of, remove};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
-use self::definition::SEED;
 use self::definition::tree::Element;
 use self::domains::{Domain, Domains};
-use self::hook::Hook;
+use self::hook::{Conditions, Hook};
 use self::host::Host;
 use self::origin::Origin;
 use self::rehearsal::Rehearsed;
 use self::role::ROLE;
 use self::run_files::closed_folder;
-use super::edits::{child, content};
-pub use super::retired::retired_definition;
 use super::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::service::{Registration, Terms, VmRole};
+#[doc(hidden)]
+pub use crate::{launching, retired::retired_definition};
 
 /// The folder of the locks, within that of the service.
 const LOCKS: &str = "locked";
@@ -65,6 +63,8 @@ const LOCKS: &str = "locked";
 const SHUTDOWN: Duration = Duration::from_secs(15);
 /// How often it is asked whether it is off.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the hook is looked at. If libvirt may no longer run it, no VM of this host starts.
+const HOOK_CHECK: Duration = Duration::from_secs(2);
 
 /// The replicas of a node whose VMs run in libvirt.
 #[derive(Debug)]
@@ -74,8 +74,8 @@ pub struct Replicas {
     networks: BTreeMap<String, String>,
     root: PathBuf,
     hook: Hook,
-    /// Whether the hook is proven to work, since this service runs; or why it must stay away.
-    proven: Mutex<Result<bool, Refusal>>,
+    /// Under what the hook was last proven to work, since this service runs; or why it must stay away.
+    proven: Mutex<Result<Option<Conditions>, Refusal>>,
     usual: OnceCell<Host>,
     /// The replicas that could run here.
     rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
@@ -99,7 +99,7 @@ impl Replicas {
             folder,
             networks,
             root,
-            proven: Mutex::new(Ok(false)),
+            proven: Mutex::new(Ok(None)),
             usual: OnceCell::new(),
             rehearsed: parking_lot::Mutex::default(),
             patience: SHUTDOWN,
@@ -248,7 +248,7 @@ impl Replicas {
         let found = self.domains.find(vm).await?.filter(|found| found.role.is_none());
         let Some(found) = found else { return Ok(()) };
         self.domains.refuse_running(vm).await?;
-        let (file, xml) = (super::retired::file(&self.folder, vm, id), found.xml.clone());
+        let (file, xml) = (crate::retired::file(&self.folder, vm, id), found.xml.clone());
         let stopped = self.hook.stopped_file(vm);
         blocking(move || {
             remove(&stopped)?;
@@ -263,6 +263,16 @@ impl Replicas {
 
     /// Keeps a VM from being started on this host, whoever asks, or gives it free. Refused while libvirt does not heed it.
     pub async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
+        self.lock_with(vm, locked, self.start(vm)).await
+    }
+
+    /// The same, with another way to `start` a VM that is off only because it was locked.
+    pub(super) async fn lock_with(
+        &self,
+        vm: VmId,
+        locked: bool,
+        start: impl Future<Output = Result<(), Refusal>>,
+    ) -> Result<(), Refusal> {
         if locked {
             self.prove_lock().await?;
         }
@@ -273,7 +283,7 @@ impl Replicas {
             return Ok(());
         }
         let is_own = self.domains.find(vm).await?.is_some_and(|found| found.role.is_none());
-        let started = if is_own { self.start(vm).await } else { Ok(()) };
+        let started = if is_own { start.await } else { Ok(()) };
         blocking(move || remove(&stopped)).await.and(started)
     }
 
@@ -286,21 +296,30 @@ impl Replicas {
         blocking(move || hook::write(&file, "", 0o644)).await
     }
 
-    /// Installs what [`Replicas::lock`] stands on, and proves that it works; once, as long as nobody changes it.
+    /// Installs what [`Replicas::lock`] stands on, and proves that it works; again whenever its conditions have changed.
     pub async fn prove_lock(&self) -> Result<(), Refusal> {
         let (mut proven, hook) = (self.proven.lock().await, self.hook.clone());
         // Each further try would keep the host's own VMs from starting for a moment.
         let was_proven = proven.clone()?;
-        if !blocking(move || hook.install()).await? && was_proven {
+        let conditions = blocking(move || hook.install().map(|_| hook.conditions())).await?;
+        if was_proven.as_ref() == Some(&conditions) {
             return Ok(());
         }
-        *proven = Ok(false);
+        *proven = Ok(None);
         let proof = self.hook.prove(&self.domains.virsh, self.usual().await?, &self.folder).await;
         *proven = match &proof {
             Err(refusal) if refusal.code == hook::FORBIDDEN => Err(refusal.clone()),
-            proof => Ok(proof.is_ok()),
+            proof => Ok(proof.is_ok().then_some(conditions)),
         };
         proof
+    }
+
+    /// Done once the last proof of the hook may no longer hold.
+    pub(super) async fn hook_changed(&self) {
+        let before = self.hook.conditions();
+        while self.hook.conditions() == before {
+            sleep(HOOK_CHECK).await;
+        }
     }
 
     /// What a failover has changed in the VMs that it runs here, and would change in the replicas.
@@ -352,11 +371,6 @@ impl Replicas {
         let any = Element::default();
         self.usual.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
     }
-}
-
-/// Whether a disk is the one that gives a failed-over guest its addresses.
-pub(super) fn is_seed(disk: roxmltree::Node<'_, '_>) -> bool {
-    child(disk, "serial").is_some_and(|serial| content(serial) == SEED)
 }
 
 /// Whether `vm` is locked by the service whose folder of replicas is `folder`.

@@ -1,4 +1,4 @@
-//! The service's answers to the agent, and the tasks that keep them true.
+//! The service's answers to the agent.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::Clock;
@@ -16,34 +15,36 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::{Catalog, POLL_EVERY};
-use super::guard::{Guard, GuardProgram, end_leftover};
+use super::disk_server::Opened;
+use super::guard::{Guard, GuardProgram};
 use super::host::Host;
 use super::instants::Instants;
+use super::last_writes::LastWrites;
+use super::pacemaker::Pacemaker;
 use super::replicas::Replicas;
 use super::scratch::Scratch;
 use super::stopping::Obstacles;
 use super::uses::LastUses;
-use super::virsh::{Failure, Virsh};
-use super::{guest, health, notes, retired, signs, stopping};
+use super::virsh::Virsh;
+use super::{guest, notes, signs, stopping, upkeep};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
-use crate::directory::{Home, refuse_second};
-use crate::instant::{Abilities, Asked, Instant, Mark, Note};
+use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
+use crate::retired;
 use crate::service::{
     FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
-use crate::site::{Bars, FileUse, Guest, GuestQuestion, Reservation, Resources};
-use crate::vm_path::location::{self, Location};
+use crate::site::{Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
+use crate::vm_path::location::Location;
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
+use crate::vm_path::sight::{Home, refuse_second};
 use crate::vm_path::{durable, settings, unreadable};
 
 /// Where libvirt keeps the folder of each running VM.
 const DOMAINS: &str = "/var/lib/libvirt/qemu";
 /// How long the first list may take before the service answers without it.
 const FIRST_POLL: Duration = Duration::from_secs(10);
-/// How often it is checked whether this host can do what the service needs, where it could.
-const HEALTH_EVERY: Duration = Duration::from_secs(60);
 
 /// What a `libvirt` service is made of.
 #[derive(Clone, Debug)]
@@ -86,21 +87,23 @@ pub struct Libvirt {
     tasks: Vec<AbortHandle>,
 }
 
-struct Inner {
+pub(super) struct Inner {
     path: PathBuf,
-    clock: Arc<dyn Clock>,
-    host: Arc<Host>,
-    catalog: Arc<Catalog>,
-    instants: Arc<Instants>,
-    replicas: Replicas,
-    obstacles: Obstacles,
+    pub clock: Arc<dyn Clock>,
+    pub host: Arc<Host>,
+    pub catalog: Arc<Catalog>,
+    pub instants: Arc<Instants>,
+    pub replicas: Replicas,
+    pub obstacles: Obstacles,
+    pub pacemaker: Pacemaker,
+    opened: Opened,
     uses: LastUses,
     /// Why this host cannot do what is needed.
-    fault: Mutex<Option<Refusal>>,
+    pub fault: Mutex<Option<Refusal>>,
     /// Why VMs cannot be locked here, which a planned failover needs.
-    unlocked: Mutex<Option<Note>>,
+    pub unlocked: Mutex<Option<Note>>,
     home: Home,
-    locations: Vec<Arc<Location>>,
+    pub locations: Vec<Arc<Location>>,
     _claim: Claim,
 }
 
@@ -110,13 +113,14 @@ impl Libvirt {
     ///
     /// Refused where the path belongs to another node or another service has it.
     pub async fn open(options: Options) -> Result<Self, Refusal> {
-        let inner = Arc::new(blocking(move || Inner::open(options)).await?);
+        Self::open_with(options, true).await
+    }
+
+    /// The same; without `uses_monitor` no command goes to QEMU past libvirt, and raw disks are read whole.
+    pub(crate) async fn open_with(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
+        let inner = Arc::new(blocking(move || Inner::open(options, uses_monitor)).await?);
         inner.probe_locations().await;
-        let events = tokio::spawn(events(inner.clone()));
-        let polls = tokio::spawn(poll_forever(inner.clone()));
-        let checks = tokio::spawn(check_forever(inner.clone()));
-        let probes = tokio::spawn(probe_forever(inner.clone()));
-        let tasks = [events, polls, checks, probes].map(|task| task.abort_handle()).into();
+        let tasks = upkeep::start(&inner);
         // A libvirt that hangs does not hold up the answer that it does.
         let mut polls = inner.catalog.polls();
         _ = timeout(FIRST_POLL, polls.wait_for(|polls| *polls > 0)).await;
@@ -145,7 +149,7 @@ impl Drop for Libvirt {
 }
 
 impl Inner {
-    fn open(options: Options) -> Result<Self, Refusal> {
+    fn open(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let Options { node, path, storage, uri, networks, domains, clock, guard } = options;
         refuse_second(&path)?;
         let private = path.join(PRIVATE);
@@ -158,13 +162,27 @@ impl Inner {
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
         let virsh = Virsh::new(uri).with_shells();
         let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS), networks);
-        let host = Arc::new(Host { node, virsh, guard, scratch, numbers, private, domains, clock: clock.clone() });
+        let host = Arc::new(Host {
+            node,
+            virsh,
+            guard,
+            scratch,
+            numbers,
+            private,
+            domains,
+            uses_monitor,
+            last_writes: LastWrites::default(),
+            sizes: Default::default(),
+            clock: clock.clone(),
+        });
         let catalog = Arc::new(Catalog::default());
         let instants = Arc::new(Instants::new(host.clone(), catalog.clone()));
         let locations = storage.into_iter().map(Location::new).collect();
         Ok(Self {
             path,
             clock,
+            pacemaker: Pacemaker::new(host.clone()),
+            opened: Opened::default(),
             host,
             catalog,
             instants,
@@ -179,36 +197,14 @@ impl Inner {
         })
     }
 
-    /// Ends the jobs that an earlier service left open and its guard could not end, and removes their files.
-    async fn end_leftovers(&self) -> Result<(), Failure> {
-        let used = end_leftover(&self.host.virsh).await?;
-        self.host.scratch.sweep(&used);
-        Ok(())
-    }
-
-    async fn poll(&self) {
-        if let Err(refusal) = self.catalog.poll(&self.host).await {
-            self.blame(Some(refusal));
-        }
-    }
-
-    async fn check(&self) {
-        self.blame(health::check(&self.host).await.err());
-    }
-
-    /// Takes over why this host cannot do what is needed; said once, not each time.
-    fn blame(&self, refusal: Option<Refusal>) {
-        let mut fault = self.fault.lock();
-        match &refusal {
-            Some(refusal) if fault.as_ref() != Some(refusal) => tracing::error!(err = %refusal, "VMs cannot be read"),
-            None if fault.is_some() => tracing::info!("VMs can be read again"),
-            _ => {}
-        }
-        *fault = refusal;
-    }
-
-    async fn probe_locations(&self) {
-        join_all(self.locations.iter().map(|location| location.clone().probe(self.clock.clone()))).await;
+    async fn start(&self, vm: VmId) -> Result<(), Refusal> {
+        self.opened.close(Some(vm)).await;
+        let started = match self.pacemaker.start(&self.catalog, vm).await {
+            Some(started) => started,
+            None => self.replicas.start(vm).await,
+        };
+        self.follow(vm).await;
+        started
     }
 
     /// Looks at a VM that has just changed.
@@ -216,58 +212,6 @@ impl Inner {
         self.catalog.invalidate(vm);
         self.poll().await;
     }
-}
-
-async fn poll_forever(inner: Arc<Inner>) {
-    guest::thaw_leftovers(&inner.host);
-    // No VM is known before that, so none is read: what is open is of an earlier service.
-    while let Err(failure) = inner.end_leftovers().await {
-        inner.blame(Some(failure.into()));
-        sleep(POLL_EVERY).await;
-    }
-    loop {
-        inner.poll().await;
-        inner.catalog.due().await;
-    }
-}
-
-async fn check_forever(inner: Arc<Inner>) {
-    let mut may_reload = inner.host.virsh.is_system();
-    loop {
-        // The first time, libvirt asks every QEMU what it can do, which may take a minute.
-        inner.check().await;
-        let is_good = inner.fault.lock().is_none();
-        let unlocked = if is_good { inner.replicas.prove_lock().await.err() } else { None };
-        if unlocked.is_some() && std::mem::take(&mut may_reload) {
-            health::reload_daemon();
-            sleep(POLL_EVERY).await;
-            continue;
-        }
-        *inner.unlocked.lock() = unlocked.map(|Refusal { code, message, remedy, .. }| Note {
-            vm: Note::HOST,
-            code,
-            message,
-            remedy: remedy.unwrap_or_default(),
-        });
-        sleep(if is_good { HEALTH_EVERY } else { POLL_EVERY }).await;
-    }
-}
-
-async fn probe_forever(inner: Arc<Inner>) {
-    let mut ticks = tokio::time::interval(location::PROBE_EVERY);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        inner.probe_locations().await;
-    }
-}
-
-async fn events(inner: Arc<Inner>) {
-    let unblock = |vm| {
-        let instants = inner.instants.clone();
-        tokio::spawn(async move { instants.unblock(vm).await });
-    };
-    tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.follow(&inner.host, &inner.catalog));
 }
 
 #[async_trait]
@@ -296,9 +240,7 @@ impl VmService for Libvirt {
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        let started = self.inner.replicas.start(vm).await;
-        self.inner.follow(vm).await;
-        started
+        self.inner.start(vm).await
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
@@ -312,7 +254,7 @@ impl VmService for Libvirt {
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         self.inner.replicas.restart_when_unlocked(vm).await?;
-        stopping::shut_down(&self.inner.host, &self.inner.catalog, vm).await
+        stopping::shut_down(&self.inner.instants, &self.inner.pacemaker, vm).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
@@ -336,7 +278,8 @@ impl VmService for Libvirt {
     }
 
     async fn thaw_all(&self) {
-        self.inner.instants.thaw_all().await;
+        self.inner.pacemaker.doubt_locks();
+        tokio::join!(self.inner.instants.thaw_all(), self.inner.opened.close(None));
     }
 
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
@@ -344,7 +287,7 @@ impl VmService for Libvirt {
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        let obstacles = self.inner.obstacles.last();
+        let obstacles = self.inner.pacemaker.notes(self.inner.obstacles.last());
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
@@ -353,7 +296,9 @@ impl VmService for Libvirt {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        stopping::obstacles(&self.inner.host, &[vm]).await
+        self.inner.pacemaker.look().await;
+        let notes = self.inner.pacemaker.notes(stopping::obstacles(&self.inner.host, &[vm]).await?);
+        Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
@@ -372,7 +317,20 @@ impl VmService for Libvirt {
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {
-        self.inner.replicas.bars().await
+        Ok(Bars { opened: self.inner.opened.vms(), ..self.inner.replicas.bars().await? })
+    }
+
+    async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
+        self.inner.opened.open(&self.inner.host, vm, opening).await
+    }
+
+    async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
+        self.inner.opened.close(Some(vm)).await;
+        Ok(())
+    }
+
+    async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
+        super::uses::default_pool(&self.inner.host.virsh).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
@@ -401,16 +359,21 @@ impl VmService for Libvirt {
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
-        self.inner.replicas.lock(vm, locked).await
+        self.inner.pacemaker.confirm_lock(vm, locked);
+        self.inner.replicas.lock_with(vm, locked, self.inner.start(vm)).await
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
+        // First: the agent repeats this only as long as the VM is failed over.
+        self.inner.pacemaker.hand_over(vm).await?;
         let adopted = self.inner.replicas.adopt(vm).await;
         self.inner.follow(vm).await;
         adopted
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+        self.inner.opened.close(Some(vm)).await;
+        let _alone = self.inner.pacemaker.retire(vm).await?;
         let retired = self.inner.replicas.retire(vm, id).await;
         self.inner.follow(vm).await;
         retired

@@ -1,6 +1,7 @@
 //! Shuts a VM down from whatever state it is in, and names beforehand the states in which a planned failover would
 //! lose something.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -12,10 +13,13 @@ use tokio::time::timeout;
 use super::catalog::Catalog;
 use super::domain::Domain;
 use super::host::{Host, field};
+use super::instants::Instants;
+use super::machine::Description;
+use super::pacemaker::Pacemaker;
 use super::replicas::is_locked;
-use super::retired::REPLICAS;
 use super::virsh::{ASK, CHANGE};
 use crate::instant::Note;
+use crate::retired::REPLICAS;
 use crate::service::{ASK_AGAIN, VmRole};
 
 /// How long a guest may take to shut down.
@@ -24,12 +28,26 @@ const SHUTDOWN: Duration = Duration::from_secs(120);
 const AT_A_TIME: usize = 128;
 
 /// Asks the guest of `vm` to shut down, and waits until it is off.
-pub(super) async fn shut_down(host: &Host, catalog: &Catalog, vm: VmId) -> Result<(), Refusal> {
+pub(super) async fn shut_down(instants: &Arc<Instants>, pacemaker: &Pacemaker, vm: VmId) -> Result<(), Refusal> {
+    let job = instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
+    let off = async {
+        let is_asked = pacemaker.stop(vm).await?;
+        until_off(&instants.host, &instants.catalog, vm, is_asked).await
+    };
+    let off = off.await;
+    if let Some(job) = job {
+        instants.thaw(job, None).await;
+    }
+    off
+}
+
+/// If Pacemaker `is_asked`, that has the first turn: it stops what depends on the VM before.
+async fn until_off(host: &Arc<Host>, catalog: &Catalog, vm: VmId, mut is_asked: bool) -> Result<(), Refusal> {
     let name = catalog.get(vm)?.domain.name.clone();
     let mut refused = None;
     let off = async {
         loop {
-            let asked = ask(host, vm).await;
+            let asked = ask(host, vm, std::mem::take(&mut is_asked)).await;
             catalog.invalidate(vm);
             drop(catalog.poll(host).await);
             if timeout(ASK_AGAIN, catalog.until_off(vm)).await.is_ok() {
@@ -50,14 +68,12 @@ pub(super) async fn shut_down(host: &Host, catalog: &Catalog, vm: VmId) -> Resul
     })
 }
 
-async fn ask(host: &Host, vm: VmId) -> Result<(), Refusal> {
+async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
     let id = vm.to_string();
     let information = host.virsh.run(ASK, &["dominfo", &id]).await?;
     // libvirt forgets a transient VM when it stops, and a failover needs it afterwards.
     if field(&information, "Persistent:") == Some("no") && is_locked(&host.private.join(REPLICAS), vm) {
-        let file =
-            host.xml_file(host.virsh.run(ASK, &["dumpxml", &id, "--inactive", "--security-info"]).await?).await?;
-        host.virsh.run(CHANGE, &["define", &file.path()]).await?;
+        host.define(host.virsh.run(ASK, &Description::question(&id)).await?).await?;
     }
     let shutdown: &[&str] = &["shutdown", &id, "--mode", "agent,acpi"];
     let commands: &[&[&str]] = match field(&information, "State:") {
@@ -69,7 +85,11 @@ async fn ask(host: &Host, vm: VmId) -> Result<(), Refusal> {
         Some("pmsuspended") => &[&["dompmwakeup", &id], shutdown],
         _ => &[shutdown],
     };
-    Ok(host.virsh.run_all(CHANGE, commands).await.map(drop)?)
+    let commands: Vec<&[&str]> = commands.iter().copied().filter(|words| !only_wakes || *words != shutdown).collect();
+    if commands.is_empty() {
+        return Ok(());
+    }
+    Ok(host.virsh.run_all(CHANGE, &commands).await.map(drop)?)
 }
 
 /// What keeps this node's own VMs from a planned failover, as it was last found.

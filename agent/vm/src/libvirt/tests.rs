@@ -14,10 +14,10 @@ use super::virsh::{URI, Virsh};
 use super::*;
 use crate::attach;
 use crate::config::NodeConfig;
-use crate::directory::service_socket;
 use crate::directory::tests::TestClock;
 use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeMethod, VmService, VmState};
+use crate::vm_path::service_socket;
 
 /// Says that the test runs in its namespaces, and names its folder.
 const INSIDE: &str = "LANDFALL_TEST_LIBVIRT";
@@ -216,7 +216,7 @@ fn define(folder: &Path) -> [PathBuf; 2] {
         format!(
             "<disk type='file' device='disk'><driver name='qemu' type='{format}'/><source file='{}'/><target \
              dev='{target}' bus='virtio'/></disk>",
-            edits::escaped(path)
+            crate::xml::escaped(path)
         )
     };
     let domain = format!(
@@ -261,7 +261,7 @@ async fn marks(service: &Libvirt) {
     write(0, 3, "8M", "4k");
     let second = instant(service, Some(mark(1))).await;
     assert_eq!(changed(&second, 0), [(1024, 64), (8192, 64)]);
-    assert_eq!(second.views[1].changed, None, "QEMU cannot record in a raw image");
+    assert_eq!(changed(&second, 1), [(1024, 64)], "QEMU records those of a raw image in its memory");
     assert!(service.thaw_as(second.id(), mark(2), Some(mark(1))).await.unwrap().held);
     let slice = instant(service, None).await;
     assert!(service.thaw(slice.id()).await.unwrap().held);

@@ -6,15 +6,18 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
+use landfall_replica::image::indirect::of_network;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::domain::Domain;
 use super::replicas::definition::tree::Element;
-use super::retired;
+use super::replicas::hook::is_helper;
 use super::virsh::{ASK, Trouble, Virsh};
 use crate::aside::blocking;
+use crate::retired;
 use crate::service::VmRole;
+use crate::xml::child;
 
 /// The last reading and when it began. Those who ask at the same time, as all VMs of a site do, share one.
 #[derive(Debug, Default)]
@@ -33,7 +36,7 @@ impl LastUses {
     }
 }
 
-async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
+pub(super) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
     let running = virsh.run(ASK, &["list", "--uuid"]).await?;
     let (mut descriptions, mut own) = (Vec::new(), BTreeSet::<VmId>::new());
     for id in virsh.run(ASK, &["list", "--all", "--uuid"]).await?.split_whitespace() {
@@ -45,6 +48,9 @@ async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
                 xml => xml?,
             };
             let domain = Domain::parse(&xml)?;
+            if is_helper(domain.id) {
+                continue;
+            }
             own.extend((domain.role == VmRole::Primary).then_some(domain.id));
             descriptions.push((User::Vm(domain.id, domain.name), xml));
         }
@@ -78,6 +84,8 @@ async fn files(virsh: &Virsh, domain: &Element) -> Vec<(PathBuf, bool)> {
     while let Some((element, is_qcow2)) = open.pop() {
         let values = element.attributes.iter().map(|(_, value)| value.as_str()).chain([element.text.trim()]);
         found.extend(values.filter(|value| value.starts_with('/')).map(|path| (PathBuf::from(path), is_qcow2)));
+        let network = element.get("protocol").zip(element.get("name"));
+        found.extend(network.map(|(protocol, name)| (of_network(protocol, name), false)));
         if let Some((pool, volume)) = element.get("pool").zip(element.get("volume")) {
             // A volume that libvirt does not find is not there.
             let path = virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await;
@@ -87,4 +95,16 @@ async fn files(virsh: &Virsh, domain: &Element) -> Vec<(PathBuf, bool)> {
         open.extend(element.children.iter().map(|child| (child, has_qcow2)));
     }
     found
+}
+
+/// The folder of the pool `default`. Without that pool it is the one in which libvirt's tools would make it.
+pub(super) async fn default_pool(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
+    let pool = match virsh.run(ASK, &["pool-dumpxml", "default"]).await {
+        Err(failure) if failure.trouble == Trouble::Silent => return Err(failure.into()),
+        pool => pool.unwrap_or_default(),
+    };
+    let Ok(pool) = roxmltree::Document::parse(&pool) else { return Ok(Some("/var/lib/libvirt/images".into())) };
+    let pool = pool.root_element();
+    let folder = child(pool, "target").and_then(|target| child(target, "path")?.text());
+    Ok(folder.filter(|_| matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"))).map(PathBuf::from))
 }

@@ -24,7 +24,7 @@ pub const CHANGE: Duration = Duration::from_secs(45);
 const SEPARATOR: &str = "\u{1e}";
 
 /// Where libvirt's daemon of this host answers.
-pub const URI: &str = "qemu:///system";
+pub const URI: &str = crate::config::LIBVIRT_URI;
 
 /// The way to one libvirt daemon.
 #[derive(Clone, Debug)]

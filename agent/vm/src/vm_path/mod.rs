@@ -6,10 +6,15 @@ pub(crate) mod location;
 pub(crate) mod numbers;
 pub(crate) mod owner;
 pub(crate) mod settings;
+pub(crate) mod sight;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
+
+/// How often a service looks at the folders in its VM path.
+pub const SCAN_EVERY: Duration = Duration::from_secs(1);
 
 /// Where the VM service of the VM path `path` listens.
 pub fn service_socket(path: &Path) -> PathBuf {

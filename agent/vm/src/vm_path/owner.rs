@@ -14,8 +14,8 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::durable;
-use crate::directory::foreign::{self, FileId};
-use crate::directory::process::Processes;
+use crate::foreign::{self, FileId};
+use crate::processes::Processes;
 
 /// The folder within the VM path in which the service keeps what is its own.
 pub(crate) const PRIVATE: &str = ".landfall";

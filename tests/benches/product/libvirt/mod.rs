@@ -8,3 +8,4 @@ pub mod night;
 mod processor;
 mod sites;
 pub mod sizes;
+pub mod volumes;

@@ -333,6 +333,13 @@ impl Node {
         printed
     }
 
+    /// Pauses `vm` at its replica's site, and waits for its sender: a change set that had arrived whole still lands.
+    pub fn pause_replica(&self, vm: &str, primary: &Self) {
+        self.cli(["vm", "pause", vm]);
+        let is_paused = || primary.cli(["vm", "show", vm])["state"] == "suspended";
+        eventually(Duration::from_secs(120), "the sender to meet the pause", is_paused);
+    }
+
     /// Calls the command line at this node's socket, for JSON or the documented failure.
     #[track_caller]
     pub fn try_cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Result<Value, Failure> {

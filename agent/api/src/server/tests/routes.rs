@@ -69,7 +69,7 @@ async fn every_route_reaches_its_operation() {
         ("POST", "/v1/broker/move", json!({"to": "r2"}), "broker_move", json!({"to": "r2"})),
         ("GET", "/v1/settings", none.clone(), "settings_show", none.clone()),
         ("GET", "/v1/settings/history", none.clone(), "settings_history", none.clone()),
-        ("GET", "/v1/authorizations", none.clone(), "authorization_list", none.clone()),
+        ("GET", "/v1/authorizations", none.clone(), "authorization_status", none.clone()),
         ("POST", "/v1/authorizations", entry.clone(), "authorization_add", entry),
         ("GET", "/v1/authorizations/*.contoso.com", none.clone(), "authorization_preview", json!("*.contoso.com")),
         ("DELETE", "/v1/authorizations/*.contoso.com", none.clone(), "authorization_remove", json!("*.contoso.com")),
@@ -137,7 +137,7 @@ async fn a_change_of_settings_knows_who_asked() {
         "settings": {"replication_enabled": "true", "node_down_after": null}, "expect": 11, "wait_seconds": null,
     });
     let us = (rustix::process::geteuid().as_raw(), std::process::id());
-    assert_eq!(served.fake.take(), [("settings_set", json!([request, us.0, us.1]))]);
+    assert_eq!(served.fake.take(), [("settings_set", json!([request, {"uid": us.0, "pid": us.1}]))]);
     served.stop().await;
 }
 
@@ -168,7 +168,7 @@ async fn what_is_wrong_with_a_request_is_named_and_nothing_is_asked() {
     // method, path, body, status, code, field, a word of the message or the remedy
     let wrong = [
         ("GET", "/v1/nothing", "", 404, "no_such_route", None, "/v1/nothing"),
-        ("GET", "/", "", 404, "no_such_route", None, "docs/api.md"),
+        ("GET", "/", "", 404, "no_such_route", None, "docs/openapi.json"),
         ("GET", "/v1/vms/a/b/c", "", 404, "no_such_route", None, "/v1/vms/a/b/c"),
         ("PUT", "/v1/cluster", "", 405, "wrong_method", None, "does not take PUT"),
         ("POST", "/v1/cluster", "{", 400, "invalid_body", None, "EOF"),

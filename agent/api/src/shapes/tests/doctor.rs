@@ -12,6 +12,7 @@ fn a_report_and_its_findings() {
             "node": "r1", "at": "2025-11-22T18:42:41.250Z", "level": "critical", "checks": 31, "causes": [],
             "findings": [{
                 "level": "critical", "code": "unreachable_data", "about": "p1.contoso.com -> r1",
+                "line": { "from": "p1.contoso.com", "to": "r1" },
                 "message": "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer",
                 "remedy": "allow UDP to 10.0.0.11:7444 through firewalls and NAT in both directions",
             }],

@@ -9,7 +9,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::{Prepared, choose, judge, no_point};
-use crate::decide::verb::{self, HISTORY_SINCE};
+use crate::decide::vms::verb::{self, HISTORY_SINCE};
 use crate::node::levels::known_everywhere;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
@@ -25,22 +25,22 @@ pub(super) fn is_meant(state: &State, vm: VmId, request: &FailoverRequest) -> bo
 }
 
 pub(super) async fn prepare(
-    control: &Parts,
+    parts: &Parts,
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
     prepared: &mut Prepared,
 ) -> Result<(), Refusal> {
     let (replica, points) = match state.replicas.get(&vm) {
-        Some(replica) => (replica.clone(), release::holder_of(control, state, replica).await?.points),
-        None => former_with(control, vm, request.point).await?,
+        Some(replica) => (replica.clone(), release::holder_of(parts, state, replica).await?.points),
+        None => former_with(parts, vm, request.point).await?,
     };
-    known_everywhere(&control.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
+    known_everywhere(&parts.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| no_point(&points, request.point))?;
     let (vm_name, number) = (&replica.vm.name, point.sequence);
-    choose(control, &points, point, prepared);
+    choose(parts, &points, point, prepared);
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.steps = match request.action {
         FailoverAction::Test => vec![format!("start point {number} as '{vm_name} - Test', without a network")],

@@ -7,18 +7,18 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use super::Prepared;
-use crate::decide::silence;
+use crate::decide::operations::silence;
 use crate::node::heard::is_heard;
 use crate::node::peers;
 use crate::node::question;
 use crate::vms::parts::Parts;
 
 /// Asks the primary's site, and puts what that shows into the plan.
-pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force: bool, prepared: &mut Prepared) {
+pub(super) async fn ask(parts: &Parts, state: &State, replica: &Replica, force: bool, prepared: &mut Prepared) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let found = match peers::first_answer(&control.node, peer, &question::runs(replica.vm.id)).await {
+    let found = match peers::first_answer(&parts.node, peer, &question::runs(replica.vm.id)).await {
         Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
         Ok(Ok(Some(true))) => Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
             .remedy("run `landfall failover planned VM` in the primary's cluster; with --force, the VM runs twice")),
@@ -26,14 +26,14 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
             Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
         }
         Ok(_) => Ok(format!("{site} answers, but cannot say whether the VM runs")),
-        Err(_) if !force && is_heard(&control.node, site, asked_at).await => {
+        Err(_) if !force && is_heard(&parts.node, site, asked_at).await => {
             let message = format!("{site} cannot be asked, but it has just sent to this site: {name} may run there");
             Err(refusal("primary_heard", message).remedy(
                 "run `landfall failover planned VM` in the primary's cluster; if you know that the VM is down, add --force",
             ))
         }
         Err(_) => {
-            count_as_dead(control, site, prepared);
+            count_as_dead(parts, site, prepared);
             Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
         }
     };
@@ -45,8 +45,8 @@ pub(super) async fn ask(control: &Parts, state: &State, replica: &Replica, force
 }
 
 /// Works out the loss if `site` died when it fell silent.
-pub(super) fn count_as_dead(control: &Parts, site: &Fqdn, prepared: &mut Prepared) {
-    let known = prepared.chosen.as_ref().zip(control.watch.silent_since(site));
+pub(super) fn count_as_dead(parts: &Parts, site: &Fqdn, prepared: &mut Prepared) {
+    let known = prepared.chosen.as_ref().zip(parts.watch.silent_since(site));
     prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
     prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

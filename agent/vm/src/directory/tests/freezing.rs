@@ -100,7 +100,7 @@ async fn signal_all(folder: &Path, signal: rustix::process::Signal, still: bool)
     for pid in alive_in(folder) {
         rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), signal).unwrap();
     }
-    let all = |pids: Vec<i32>| pids.into_iter().all(|pid| process::Process::is_still(pid) == still);
+    let all = |pids: Vec<i32>| pids.into_iter().all(|pid| processes::Process::is_still(pid) == still);
     until("the signal has come", async || all(alive_in(folder)).then_some(())).await;
 }
 
@@ -115,7 +115,7 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
         assert_eq!((frozen.method, frozen.consistency), (FreezeMethod::Stopped, Consistency::Crash));
         let thawed = service.thaw(frozen.freeze).await.unwrap();
         assert_eq!(thawed, Thawed { held: true, stood_still_micros: 0 });
-        assert!(alive_in(&folder).into_iter().all(process::Process::is_still), "the thaw let it go on");
+        assert!(alive_in(&folder).into_iter().all(processes::Process::is_still), "the thaw let it go on");
     }
     // A freeze that ends by itself does not wake it either, and one that it was woken in has not held.
     let frozen = brief(&service, Duration::from_millis(50)).await;
@@ -127,7 +127,7 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
         async || until("the path is free", async || Directory::open(options("p1", path.path())).await.ok()).await;
     let service = reopen().await;
     running(&service, 1).await;
-    assert!(alive_in(&folder).into_iter().all(process::Process::is_still), "the next life let it go on");
+    assert!(alive_in(&folder).into_iter().all(processes::Process::is_still), "the next life let it go on");
     assert!(content(&folder) == before, "a byte changed meanwhile");
     drop(service);
     File::create(path.path().join(format!(".landfall/frozen-{}", vm_id(1)))).unwrap();

@@ -163,7 +163,7 @@ pub(crate) async fn progress(folder: &Path) {
 
 /// The processes that carry `text` in their command line and are alive.
 pub(crate) fn alive_in(folder: &Path) -> Vec<i32> {
-    let processes = process::Processes::read().unwrap();
+    let processes = processes::Processes::read().unwrap();
     let here = |pid: i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == folder);
     processes.iter().filter(|process| process.alive && here(process.pid)).map(|process| process.pid).collect()
 }

@@ -6,7 +6,7 @@ use landfall_proto::id::{Epoch, Revision};
 use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, PromotionId, VmSpec};
 
 use super::*;
-use crate::service::{Run, RunImage};
+use crate::service::{Startup, StartupImage};
 
 fn registration(number: u128, epoch: u64) -> Registration {
     let vm = VmSpec {
@@ -116,13 +116,13 @@ async fn storage_tells_its_room_or_why_nothing_can_be_stored() {
     until("the loss is told", async || service.storage().await.unwrap()[0].fault.is_some().then_some(())).await;
 }
 
-fn run_over(folder: &Path, test: bool) -> Option<Run> {
+fn run_over(folder: &Path, test: bool) -> Option<Startup> {
     let image = folder.join("vda.raw");
     File::create(&image).unwrap().set_len(DISK).unwrap();
     let script = "echo $LANDFALL_FAILOVER $LANDFALL_SEED > kind.new; mv kind.new kind; exec sleep 600";
     let command = vec!["sh".to_owned(), "-c".to_owned(), script.to_owned()];
-    let images = vec![RunImage { target: "vda".parse().unwrap(), path: image }];
-    Some(Run { test, command, images, seed: Some(folder.join("seed.img")) })
+    let images = vec![StartupImage { target: "vda".parse().unwrap(), path: image }];
+    Some(Startup { test, command, images, seed: Some(folder.join("seed.img")) })
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -103,7 +103,10 @@ fn disks_lie_where_their_type_says() {
         source("type='volume'><source pool='p' volume='v'/>"),
         Source::Volume { pool: "p".to_owned(), volume: "v".to_owned() }
     );
-    assert_eq!(source("type='network'><source protocol='rbd' name='pool/image'/>"), elsewhere("rbd"));
+    assert_eq!(
+        source("type='network'><source protocol='rbd' name='pool/image'/>"),
+        Source::Network { protocol: "rbd".to_owned(), name: "pool/image".to_owned() }
+    );
     assert_eq!(source("type='nvme'><source type='pci' namespace='1'/>"), elsewhere("nvme"));
     let flags = with(
         "<disk type='block' device='lun'><source dev='/dev/sdx'><encryption format='luks'/></source><shareable/>\

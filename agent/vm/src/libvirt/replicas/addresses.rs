@@ -8,7 +8,7 @@ use landfall_proto::model::Addresses;
 use roxmltree::Node;
 
 use super::definition::tree::Element;
-use crate::libvirt::edits::{child, content};
+use crate::xml::{child, content};
 
 /// The namespace of the element.
 const ADDRESSES: &str = "urn:landfall:addresses";

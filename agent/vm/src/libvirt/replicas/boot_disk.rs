@@ -16,7 +16,7 @@ use tar::Archive;
 use super::archive::{Content, Packing, damaged, name_of};
 
 /// The disk's name among those of its VM.
-pub const TARGET: &str = "boot";
+pub const TARGET: &str = crate::launching::BOOT_DISK;
 /// Its size: the initrd of a distribution has 30 to 150 MiB.
 pub const BYTES: u64 = 256 << 20;
 /// The files that it can have.

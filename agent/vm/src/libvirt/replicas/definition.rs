@@ -40,8 +40,7 @@ use super::role::Role;
 use crate::instant::Note;
 use crate::service::{Terms, VmRole};
 
-/// The serial number of the disk that gives a guest its addresses. It belongs to one failover, and is no disk of the VM.
-pub const SEED: &str = "landfall-seed";
+pub use crate::domain_disks::SEED;
 
 /// The most notes of one VM: another site decides how many devices it has.
 const NOTES_MAX: usize = 64;

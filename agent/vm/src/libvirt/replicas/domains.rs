@@ -12,9 +12,9 @@ use super::hook::{create_folder, write};
 use super::machine_disk::{tpm_folder, variables_file, within};
 use super::role::Role;
 use crate::aside::blocking;
-use crate::libvirt::edits::{child, content, read};
 use crate::libvirt::virsh::{ASK, CHANGE, Trouble, Virsh};
 use crate::service::VmRole;
+use crate::xml::{child, content, read};
 
 /// A domain as it is defined.
 pub(super) struct Domain {

@@ -7,7 +7,7 @@
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
-use crate::libvirt::virsh::{CHANGE, Virsh};
+use crate::libvirt::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN};
 
 /// Where libvirt looks for hooks, from its daemon's root.
@@ -29,12 +29,47 @@ pub(super) const FORBIDDEN: &str = "hook_forbidden";
 /// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
 pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
+/// How the UUID of a helper begins. The hook lets it have a reserved disk.
+const HELPER: u128 = 0x1a9d_fa11_0001_4000_8000;
+/// How the name of the mark of a helper that reads ends.
+const READER: &str = "reader";
+/// What the hook writes into that mark for the helper, and for the VM. While the hook runs for a VM, libvirt may add no
+/// domain and forget none, so the hook itself refuses a helper that comes second, and removes the mark of one that ends.
+pub(in crate::libvirt) const OPENS: &str = "opens";
+pub(in crate::libvirt) const STARTS: &str = "starts";
+
+/// The UUID of the helper `number`.
+pub(in crate::libvirt) fn helper_id(number: u64) -> VmId {
+    VmId(uuid::Uuid::from_u128((HELPER << 48) | u128::from(number % (1 << 48))))
+}
+
+pub(in crate::libvirt) fn is_helper(vm: VmId) -> bool {
+    vm.0.as_u128() >> 48 == HELPER
+}
+
+/// The file that has a start of `vm` wait for the helper `number`. `replicas` is the service's folder of replicas.
+pub(in crate::libvirt) fn reader_mark(replicas: &Path, vm: VmId, number: u64) -> PathBuf {
+    replicas.join(super::LOCKS).join(format!("{vm}.{number}.{READER}"))
+}
+
+/// Removes the marks of helpers, of which none runs, and makes their folder. Blocks.
+pub(in crate::libvirt) fn forget_readers(replicas: &Path) {
+    let locks = replicas.join(super::LOCKS);
+    let files = fs::read_dir(&locks).into_iter().flatten().flatten().map(|file| file.path());
+    files.filter(|file| file.extension().is_some_and(|end| end == READER)).for_each(|file| drop(remove(&file)));
+    drop(create_folder(&locks));
+}
+
 /// The hook of this host's libvirt, and the folder of its locks.
 #[derive(Clone, Debug)]
 pub(super) struct Hook {
     file: PathBuf,
     locks: PathBuf,
 }
+
+/// What a proof of the hook depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) struct Conditions(Option<(i64, i64)>, Option<Vec<u8>>);
 
 impl Hook {
     /// Nothing is done yet. `root` is that of libvirt's daemon, which must see `locks` by the same path.
@@ -55,6 +90,12 @@ impl Hook {
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         write(&self.file, &script, 0o755)?;
         Ok(true)
+    }
+
+    /// What changes when the hook gets another label or mode, or SELinux another policy or mode.
+    pub(super) fn conditions(&self) -> Conditions {
+        let changed = fs::metadata(&self.file).ok().map(|file| (file.ctime(), file.ctime_nsec()));
+        Conditions(changed, fs::read("/sys/fs/selinux/status").ok())
     }
 
     /// Keeps a VM from being started, or gives it free. Blocks.
@@ -91,6 +132,7 @@ impl Hook {
         Bars {
             locked: names().filter_map(|name| name.parse().ok()).filter(|vm| *vm != PROOF).collect(),
             reserved: names().filter_map(|name| name.strip_suffix(".reserved")?.parse().ok()).collect(),
+            opened: Vec::new(),
         }
     }
 
@@ -117,6 +159,8 @@ impl Hook {
             hook.lock(PROOF, true)
         })
         .await?;
+        // Version 0.2.0 could leave one behind, which would refuse this one.
+        drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
         // It ends with the connection, also if libvirt starts it only after this call has been given up.
         let started = virsh.run(CHANGE, &["create", &file.to_string_lossy(), "--paused", "--autodestroy"]).await;
         if started.is_ok() {
@@ -141,10 +185,25 @@ impl Hook {
                 blocking(move || remove(&file).and_then(|()| sync_folder(folder_of(&file)))).await?;
                 Err(forbidden())
             }
+            Err(failure) if failure.trouble == Trouble::Silent => {
+                let why = format!("libvirt was too slow to show that it heeds {}: {failure}", self.file.display());
+                Err(unproven(why).remedy("no action is needed if this host is only busy: it is tried again"))
+            }
             Err(failure) => {
                 let why = format!("it is not known whether libvirt heeds {}: {failure}", self.file.display());
                 Err(unproven(why).remedy(
                     "see why a VM without disks does not start on this node: `journalctl -u libvirtd` (or `virtqemud`)",
+                ))
+            }
+            Ok(_) if has_selinux() => {
+                let why = format!(
+                    "libvirt does not run {}, or that cannot see {}",
+                    self.file.display(),
+                    self.locks.display()
+                );
+                Err(unproven(why).remedy(
+                    "label Landfall's files for SELinux: `/usr/share/landfall/label`; then `systemctl reload libvirtd` (or \
+                     `virtqemud`)",
                 ))
             }
             Ok(_) => Err(unproven(format!(
@@ -155,13 +214,17 @@ impl Hook {
     }
 }
 
+fn has_selinux() -> bool {
+    fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1"))
+}
+
 /// libvirt starts no VM at all while a hook fails, so this one has been removed.
 fn forbidden() -> Refusal {
     let message = format!(
         "libvirt may not run /{HOOK}, so it is removed again: a VM could be started here that another cluster runs"
     );
     Refusal::new(Class::Refused, FORBIDDEN, message).field("vm_service.kind").remedy(
-        "let libvirt run programs in that folder (not `noexec`; with SELinux `chcon -t bin_t /etc/libvirt/hooks/qemu.d`), \
+        "let libvirt run programs in that folder (not `noexec`; with SELinux `/usr/share/landfall/label`), \
          then `systemctl restart landfall-vms`",
     )
 }
@@ -169,12 +232,20 @@ fn forbidden() -> Refusal {
 /// The hook. libvirt gives it the VM's description, in which the name alone stands before the UUID, and has no line break.
 fn script(locks: &Path) -> String {
     let locks = locks.to_string_lossy().replace('\'', r"'\''");
+    let helper = helper_id(0).to_string();
+    let helper = helper.trim_end_matches('0');
     format!(
         r#"#!/bin/sh
 # Written by Landfall. Keeps libvirt from starting a VM of which another cluster has the right to run it.
 locks='{locks}'
+case $1/$2 in landfall-helper-*/stopped) rm -f "$locks"/*."${{1##*-}}".{READER} ;; esac
 [ "$2" = prepare ] || exit 0
-vm=
+# A start and a helper that reads both sign the helper's mark. Who is first decides.
+first() {{
+  word=
+  [ ! -e "$1" ] || {{ echo "$2" >>"$1"; read -r word <"$1"; }}
+}}
+vm= word=
 while IFS= read -r line; do
   case $line in
   *'<uuid>'*'</uuid>'*)
@@ -185,6 +256,13 @@ while IFS= read -r line; do
       echo "{SAID}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
+    case $vm in {helper}*)
+      for mark in "$locks"/*."${{1##*-}}".{READER}; do first "$mark" {OPENS}; done
+      [ "$word" != {STARTS} ] || echo "its VM is being started" >&2
+      [ "$word" != {STARTS} ]
+      exit
+      ;;
+    esac
     ;;
   *'<source '*)
     for list in "$locks"/*.reserved; do
@@ -200,13 +278,21 @@ while IFS= read -r line; do
     ;;
   esac
 done
+for mark in "$locks/$vm".*.{READER}; do first "$mark" {STARTS}; done
+tries=0
+for mark in "$locks/$vm".*.{READER}; do
+  first "$mark" {STARTS}
+  [ "$word" = {OPENS} ] || continue
+  while [ -e "$mark" ] && [ $((tries += 1)) -le 150 ]; do sleep 0.1; done
+  [ ! -e "$mark" ] || rm -f "$mark"
+done
 exit 0
 "#
     )
 }
 
 /// QEMU's user passes through the folder of the service; what others may read there is a matter of each file.
-pub(super) fn create_folder(folder: &Path) -> Result<(), Refusal> {
+pub(in crate::libvirt) fn create_folder(folder: &Path) -> Result<(), Refusal> {
     if folder.is_dir() {
         return Ok(());
     }
@@ -222,7 +308,7 @@ pub(super) fn create_folder(folder: &Path) -> Result<(), Refusal> {
 static WRITING: Mutex<()> = Mutex::new(());
 
 /// Writes a file whole or not at all, durably. It has its mode only once it is complete: nobody runs half a program.
-pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
+pub(in crate::libvirt) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
     let _alone = WRITING.lock();
     let fresh = temporary(path);
     remove(&fresh)?;
@@ -246,8 +332,9 @@ mod tests {
 
     /// What the hook answers for a VM of this name.
     fn asked(hook: &Hook, name: &str, operation: &str) -> (bool, String) {
+        let id = name.strip_prefix("landfall-helper-").map_or(VM.parse().unwrap(), |n| helper_id(n.parse().unwrap()));
         let xml = format!(
-            "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{VM}</uuid>\n  <title>&lt;uuid&gt;</title>\n</domain>\n"
+            "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{id}</uuid>\n  <title>&lt;uuid&gt;</title>\n</domain>\n"
         );
         let mut child = Command::new(&hook.file)
             .args([name, operation, "begin", "-"])
@@ -284,6 +371,30 @@ mod tests {
         fs::remove_dir_all(&hook.locks).unwrap();
         assert!(asked(&hook, "web", "prepare").0);
         hook.lock(vm, false).unwrap();
+    }
+
+    #[test]
+    fn a_start_refuses_a_helper_that_comes_later_and_waits_for_one_that_came_before() {
+        let root = tempfile::tempdir().unwrap();
+        let hook = Hook::new(root.path(), root.path().join(crate::libvirt::replicas::LOCKS));
+        hook.install().unwrap();
+        let mark = |number| reader_mark(root.path(), VM.parse().unwrap(), number);
+        fs::write(mark(1), "").unwrap();
+        assert!(asked(&hook, "web", "prepare").0);
+        assert_eq!(asked(&hook, "landfall-helper-1", "prepare"), (false, "its VM is being started\n".to_owned()));
+        assert!(asked(&hook, "landfall-helper-3", "prepare").0, "one that writes has no mark");
+
+        fs::write(mark(2), "").unwrap();
+        assert!(asked(&hook, "landfall-helper-2", "prepare").0);
+        std::thread::scope(|scope| {
+            let start = scope.spawn(|| asked(&hook, "web", "prepare"));
+            while !fs::read_to_string(mark(2)).unwrap().contains(STARTS) {
+                std::thread::yield_now();
+            }
+            assert!(!start.is_finished());
+            asked(&hook, "landfall-helper-2", "stopped");
+            assert!(!mark(2).exists() && start.join().unwrap().0);
+        });
     }
 
     #[test]

@@ -25,9 +25,11 @@ use tar::Archive;
 use super::archive::{Content, Packing, damaged, name_of};
 use super::definition::files::{self, Kind, is_medium};
 use super::definition::tree::Element;
+#[doc(hidden)]
+pub use crate::launching::is_disk_of_guest;
 
 /// The disk's name among those of its VM.
-pub const TARGET: &str = "machine";
+pub const TARGET: &str = crate::launching::MACHINE_DISK;
 /// Its size: UEFI variables take half a MiB on x86, and TPM state some KiB.
 pub const BYTES: u64 = 8 << 20;
 /// The longest description: libvirt's own bound for what it sends is 32 MiB, a VM with a hundred devices has 60 KiB.
@@ -61,11 +63,6 @@ pub struct Machine {
     pub files: BTreeMap<String, Vec<u8>>,
     /// Whether the description is the VM's definition. Version 0.1.0 sends what a failover has made of it.
     pub is_original: bool,
-}
-
-/// Whether the disk `target` of a recovery point is one that the guest has.
-pub fn is_disk_of_guest(target: &str) -> bool {
-    target != TARGET && target != super::boot_disk::TARGET
 }
 
 /// Writes the disk, whole or not at all. Not synced: it is read at once, and made anew for the next instant.

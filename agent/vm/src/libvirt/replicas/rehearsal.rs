@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::definition::{Derived, Layer, Wanted};
-use super::launching::Starter;
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
 use super::{Replicas, boot_disk, launching};
 use crate::aside::blocking;
 use crate::instant::Note;
+use crate::launching::Starter;
 use crate::service::{MISSING_AT_REPLICA, Terms, VmRole};
 
 /// For how long a good rehearsal counts while the point's description stays: a host can lose a bridge or a secret.

@@ -11,8 +11,8 @@ use landfall_proto::model::AdapterKind;
 use super::host::Host;
 use super::machine_disk::is_disk_of_guest;
 use super::role::Role;
-use crate::libvirt::edits::escaped;
 use crate::service::{Registration, VmRole};
+use crate::xml::escaped;
 
 /// The folder within the replica's that never exists. Its name is what a person reads who tries to start the domain.
 const NEVER: &str = "started-by-landfall-failover-only";

@@ -4,8 +4,8 @@ use landfall_proto::id::VmId;
 use roxmltree::Node;
 
 use super::definition::tree::Element;
-use crate::libvirt::edits::{child, content};
 use crate::service::VmRole;
+use crate::xml::{child, content};
 
 /// The namespace of the element `role` in a domain's metadata. A domain without one is this node's own.
 pub const ROLE: &str = "urn:landfall:role";
@@ -58,7 +58,7 @@ impl Role {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::libvirt::edits::read;
+    use crate::xml::read;
 
     #[test]
     fn a_role_is_read_as_it_was_written() {

@@ -14,13 +14,14 @@ use super::machine_disk::{self, Machine, within};
 use super::role::Role;
 use super::{Replicas, launching, run_files};
 use crate::aside::blocking;
-use crate::service::{Registration, Run, Terms, VmRole};
+use crate::libvirt::pacemaker;
+use crate::service::{Registration, Startup, Terms, VmRole};
 
 impl Replicas {
     pub(super) async fn register_run(
         &self,
         registration: &Registration,
-        run: &Run,
+        run: &Startup,
         terms: &Terms,
         found: Option<Domain>,
     ) -> Result<(), Refusal> {
@@ -84,7 +85,8 @@ impl Replicas {
     ) -> Result<(Derived, Machine), Refusal> {
         let domain = Element::domain(&machine.xml)?;
         let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
-        let (root, terms) = (self.root.clone(), terms.clone());
+        let root = self.root.clone();
+        let terms = Terms { was_pacemakers: pacemaker::has_had(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
             let size = |path: &str| fs::metadata(within(&root, Path::new(path))).ok().map(|file| file.len());
             Ok((derive(&machine, &terms, &wanted, &host, &size)?, machine))
@@ -96,7 +98,7 @@ impl Replicas {
 /// Puts the boot files beside the images, and says what is to be defined of them. Blocks.
 fn prepare(
     registration: &Registration,
-    run: &Run,
+    run: &Startup,
     machine: &Machine,
     (name, role): (String, Role),
     is_home: bool,

@@ -21,13 +21,13 @@ use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
 use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, within};
 use super::origin::Origin;
-use crate::service::{Run, RunImage};
+use crate::service::{Startup, StartupImage};
 
 /// The most bytes of a disk that is taken for a cloud-init seed.
 const SEED_MAX: u64 = 64 << 20;
 
 /// The files of each disk, top first. The disks `machine` and `boot` are none of the guest's.
-pub(super) fn chains(images: &[RunImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
+pub(super) fn chains(images: &[StartupImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
     let disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     disks.map(|image| Ok((image.target.to_string(), layers(&image.path)?))).collect()
 }
@@ -92,7 +92,7 @@ pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal
 pub(super) fn place_boot_files(
     images: &Path,
     machine: &Machine,
-    run: &Run,
+    run: &Startup,
 ) -> Result<BTreeMap<String, PathBuf>, Refusal> {
     let place = |name: &str| boot_file(images, name);
     let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
@@ -102,7 +102,7 @@ pub(super) fn place_boot_files(
 }
 
 /// Whether the VM has a cloud-init seed of its own, as a CD or as a small disk.
-pub(super) fn has_own_seed(machine: &Machine, run: &Run) -> bool {
+pub(super) fn has_own_seed(machine: &Machine, run: &Startup) -> bool {
     // Where ISO 9660, FAT16 and FAT32 have the label of a volume.
     const LABELS: [usize; 3] = [32_808, 43, 71];
     let is_seed = |bytes: &[u8]| {
@@ -110,7 +110,7 @@ pub(super) fn has_own_seed(machine: &Machine, run: &Run) -> bool {
             |at: usize, label: &[u8]| bytes.get(at..at + label.len()).is_some_and(|it| it.eq_ignore_ascii_case(label));
         LABELS.into_iter().any(|at| has(at, b"cidata") || has(at, b"config-2"))
     };
-    let beginning = |image: &RunImage| {
+    let beginning = |image: &StartupImage| {
         let mut bytes = Vec::new();
         Content::open(&image.path, SEED_MAX).ok()?.take(1 << 16).read_to_end(&mut bytes).ok().map(|_| bytes)
     };

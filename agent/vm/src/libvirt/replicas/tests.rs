@@ -16,8 +16,8 @@ use super::machine_disk::Machine;
 use super::test_node::TestNode;
 use super::*;
 use crate::libvirt::virsh::Trouble;
-use crate::service::Run;
-use crate::service::RunImage;
+use crate::service::Startup;
+use crate::service::StartupImage;
 
 const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
 const TEST: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e3";
@@ -32,6 +32,8 @@ static TERMS: Terms = Terms {
     left_by: None,
     own_disks: Vec::new(),
     cables: Vec::new(),
+    for_other_node: false,
+    was_pacemakers: false,
 };
 
 /// A VM as another site has it: a newer machine type, another bridge, a device of its host.
@@ -64,7 +66,7 @@ impl Site {
         Some(Self { node, replicas, replica, store })
     }
 
-    fn registration(&self, id: &str, name: &str, run: Option<Run>) -> Registration {
+    fn registration(&self, id: &str, name: &str, run: Option<Startup>) -> Registration {
         let adapter = Adapter {
             name: "eth0".to_owned(),
             kind: AdapterKind::Synthetic,
@@ -83,7 +85,7 @@ impl Site {
     }
 
     /// The images that a failover makes of the replica's newest point.
-    fn run(&self, id: u128, test: bool) -> Run {
+    fn run(&self, id: u128, test: bool) -> Startup {
         run(&mut self.store.borrow_mut(), id, test)
     }
 
@@ -135,7 +137,7 @@ fn store(node: &TestNode, folder: &Path, vm: &str, xml: &str) -> ReplicaStore {
     })
 }
 
-fn run(store: &mut ReplicaStore, id: u128, test: bool) -> Run {
+fn run(store: &mut ReplicaStore, id: u128, test: bool) -> Startup {
     let newest = store.manifest().newest().unwrap();
     let point = PointName { sequence: newest.sequence, root: newest.root };
     let made = blocked(|| {
@@ -145,11 +147,11 @@ fn run(store: &mut ReplicaStore, id: u128, test: bool) -> Run {
     });
     let image = |target: &str| {
         let target = target.parse().unwrap();
-        RunImage { path: made.image(&target, false), target }
+        StartupImage { path: made.image(&target, false), target }
     };
     let images = vec![image("machine"), image("vda")];
     let launch = launching::launch(images.iter().map(|image| (image.target.clone(), image.path.display().to_string())));
-    Run { test, command: launch.command, images, seed: None }
+    Startup { test, command: launch.command, images, seed: None }
 }
 
 fn id(text: &str) -> VmId {
@@ -192,7 +194,11 @@ async fn a_replica_in_libvirt_is_tested_failed_over_and_comes_home() {
 
 async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
     let (node, hooks) = (&site.node, "/etc/libvirt/hooks/qemu.d");
-    node.inside(&["mount", "-t", "tmpfs", "-o", "noexec", "none", hooks]);
+    node.inside(&["mount", "-t", "tmpfs", "none", hooks]);
+    site.replicas.prove_lock().await.unwrap();
+    // As when a relabelling gives it another context.
+    node.inside(&["mount", "-o", "remount,noexec", hooks]);
+    node.inside(&["chmod", "755", &format!("{hooks}/landfall")]);
     for _ in 0..2 {
         assert_eq!(site.replicas.prove_lock().await.unwrap_err().code, "hook_forbidden");
         assert_eq!(fs::read_dir(node.root().join(&hooks[1..])).unwrap().count(), 0);

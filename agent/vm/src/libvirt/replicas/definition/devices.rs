@@ -71,11 +71,17 @@ impl Deriving<'_> {
             let driver = set_format(disk, top.format.word());
             if !self.wanted.direct_io && driver.is("cache", &["none", "directsync"]) {
                 driver.unset(&["cache", "io"]);
+                let message =
+                    format!("disk {} uses the host's page cache: its storage has no direct I/O", quoted(&target));
+                self.note("disk_cached", message, "no action is needed: flushes still reach the disk");
             }
             disk.children.extend(source(layers));
             return true;
         }
         if is_medium(disk) {
+            if !self.own {
+                disk.all_mut("driver").into_iter().for_each(|driver| driver.unset(&["cache", "io"]));
+            }
             let is_copy = |path| self.wanted.files.values().any(|copy| copy.as_os_str() == path);
             if disk.of_child("source", "file").is_some_and(is_copy) || disk.of_child("driver", "type").is_none() {
                 set_format(disk, "raw");

@@ -16,6 +16,14 @@ impl Deriving<'_> {
         remove_ours(&mut retired);
         let (before, known, known_left_out) = self.filtered(retired.clone());
         let (after, found, left_out) = self.filtered(point);
+        let changed = differences(&before, &after);
+        if self.terms.was_pacemakers && self.machine.is_original && !changed.is_empty() {
+            let message = format!(
+                "these changes are not in Pacemaker's file, and last only until Pacemaker restarts the VM: {}",
+                listed(&changed)
+            );
+            self.note("change_not_in_pacemaker", message, "make them in that file too, on each host");
+        }
         let mut domain = if self.machine.is_original {
             self.result.notes.extend(found.notes.into_iter().filter(|note| !known.notes.contains(note)));
             let added: Vec<&String> = left_out.difference(&known_left_out).collect();

@@ -143,8 +143,15 @@ fn disk(disk: &mut Element) {
     if has_medium {
         disk.children.push(Element::new("source").with("file", ""));
     }
-    // Ways of reading that this file system may not have.
-    disk.all_mut("driver").into_iter().for_each(|driver| driver.unset(&["type", "io", "cache"]));
+    for driver in disk.all_mut("driver") {
+        driver.unset(&["type"]);
+        // Direct I/O is fitted to the storage later. Other ways may be missing from this QEMU, or lose writes.
+        if !driver.is("cache", &["none", "directsync"]) {
+            driver.unset(&["cache", "io"]);
+        } else if !driver.is("io", &["native", "threads"]) {
+            driver.unset(&["io"]);
+        }
+    }
 }
 
 /// A serial port, parallel port or console becomes a pseudoterminal.

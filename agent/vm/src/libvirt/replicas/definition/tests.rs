@@ -5,7 +5,7 @@ use roxmltree::{Document, Node};
 use super::super::host::Firmware;
 use super::super::host::tests::host;
 use super::*;
-use crate::libvirt::edits::{child, content, read};
+use crate::xml::{child, content, read};
 
 /// As libvirt 11.3 writes it with `virsh dumpxml --inactive --security-info`.
 pub(super) const PRIMARY: &str = include_str!("testdata/primary.xml");
@@ -115,13 +115,11 @@ fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
         "<serial>S1</serial>",
         "<shares>2048</shares>",
         "<backend model='random'>/dev/urandom</backend>",
-        "discard='unmap' iothread='1'",
+        "cache='none' io='native' discard='unmap' iothread='1'",
     ] {
         assert!(xml.contains(kept), "{kept}");
     }
-    for gone in
-        ["urn:landfall:marks", "<emulator>", "itco", "/srv/", "0x3b", "5907", "0.0.0.0", "cache=", "<seclabel type"]
-    {
+    for gone in ["urn:landfall:marks", "<emulator>", "itco", "/srv/", "0x3b", "5907", "0.0.0.0", "<seclabel type"] {
         assert!(!xml.contains(gone), "{gone}");
     }
     assert!(xml.contains("machine='q35'") && xml.contains("<genid>00000000-0000-0000-0000-000000000007</genid>"));

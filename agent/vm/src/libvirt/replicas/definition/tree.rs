@@ -5,7 +5,7 @@ use std::fmt;
 use landfall_proto::{Class, Refusal};
 use roxmltree::Node;
 
-use crate::libvirt::edits::{content, escaped, read};
+use crate::xml::{content, escaped, read};
 
 /// The deepest nesting: libvirt's parser takes 256 levels, and each file of a disk is one.
 const DEPTH_MAX: usize = 256;

@@ -1,0 +1,133 @@
+//! docs/openapi.json, made of the table of operations and the Rust types.
+
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Value, json};
+
+use crate::server::ask::FromQuery;
+use crate::shapes::Failure;
+use crate::shapes::readiness::SiteOverview;
+use crate::shapes::table::names::*;
+use crate::shapes::table::{operations, site_operations};
+
+/// The description as far as it is written. A field that a request may leave out is still in every answer, so each
+/// direction has its own schemas.
+struct Description {
+    requests: SchemaGenerator,
+    answers: SchemaGenerator,
+    paths: Value,
+    /// The operation that is being described.
+    operation: Value,
+}
+
+impl Description {
+    fn begin(&mut self, name: &str, doc: &[&str], command: &[&str]) {
+        let command = command.iter().map(|command| format!(" The command is `landfall {command}`."));
+        let text: String = doc.iter().map(ToString::to_string).chain(command).collect();
+        let failure = json!({"$ref": "#/components/responses/Failure"});
+        self.operation = json!({"operationId": name, "description": text.trim(), "responses": {"default": failure}});
+    }
+
+    fn parameter(&mut self, parameter: Value) {
+        match &mut self.operation["parameters"] {
+            Value::Array(parameters) => parameters.push(parameter),
+            none => *none = json!([parameter]),
+        }
+    }
+
+    fn path(&mut self, name: &str) {
+        self.parameter(json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}));
+    }
+
+    fn query<T: FromQuery>(&mut self) {
+        for one in T::PARAMETERS {
+            let schema = json!({"type": one.kind});
+            self.parameter(json!({"name": one.name, "in": "query", "description": one.meaning, "schema": schema}));
+        }
+    }
+
+    fn body<T: JsonSchema>(&mut self) {
+        let schema = self.requests.subschema_for::<T>();
+        self.operation["requestBody"] = json!({"content": {"application/json": {"schema": schema}}});
+    }
+
+    fn call<T: JsonSchema>(&mut self) {
+        self.answer("Done.", "application/json", SchemaGenerator::subschema_for::<T>);
+    }
+
+    fn feed<T: Events>(&mut self) {
+        let meaning = "Server-sent events. The schema is that of each event's data.";
+        self.answer(meaning, "text/event-stream", SchemaGenerator::subschema_for::<T::Item>);
+    }
+
+    fn answer(&mut self, meaning: &str, media: &str, schema: fn(&mut SchemaGenerator) -> schemars::Schema) {
+        let content = json!({media: {"schema": schema(&mut self.answers)}});
+        self.operation["responses"]["200"] = json!({"description": meaning, "content": content});
+    }
+
+    fn end(&mut self, method: &str, path: &str) {
+        self.paths[path][method.to_lowercase()] = self.operation.take();
+    }
+}
+
+trait Events {
+    type Item: JsonSchema;
+}
+
+impl<T: JsonSchema> Events for Stream<T> {
+    type Item = T;
+}
+
+macro_rules! argument {
+    ($all:ident, path $name:ident: $shape:ty) => {
+        $all.path(stringify!($name))
+    };
+    ($all:ident, query $name:ident: $shape:ty) => {
+        $all.query::<$shape>()
+    };
+    ($all:ident, caller $name:ident: $shape:ty) => {
+        let _: Option<$shape> = None;
+    };
+    ($all:ident, $body:ident $name:ident: $shape:ty) => {
+        $all.body::<$shape>()
+    };
+}
+
+macro_rules! describe {
+    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+        |all: &mut Description| {$(
+            all.begin(stringify!($name), &[$($doc),*], &[$($command)?]);
+            $(argument!(all, $kind $argument: $shape);)*
+            all.$how::<$answer>();
+            all.end(stringify!($method), $path);
+        )*}
+    };
+}
+
+/// The local API in OpenAPI 3.1.
+pub fn description() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
+    let mut all = Description {
+        requests: settings.clone().for_deserialize().into_generator(),
+        answers: settings.for_serialize().into_generator(),
+        paths: Value::Null,
+        operation: Value::Null,
+    };
+    let tables: [fn(&mut Description); 2] = [operations!(describe), site_operations!(describe)];
+    tables.iter().for_each(|describe| describe(&mut all));
+    let failure = json!({"application/json": {"schema": all.answers.subschema_for::<Failure>()}});
+    // A shape that goes both ways has the schema of the request, which asks for less.
+    let mut schemas = all.answers.take_definitions(true);
+    schemas.extend(all.requests.take_definitions(true));
+    let about = "Served on a unix socket, and by `landfall web`. docs/api.md has the conventions.";
+    json!({
+        "openapi": "3.1.0",
+        "info": {"title": "Landfall", "version": env!("CARGO_PKG_VERSION"), "description": about},
+        "paths": all.paths,
+        "components": {
+            "schemas": schemas,
+            "responses": {"Failure": {"description": "Refused, or failed.", "content": failure}},
+        },
+    })
+}

@@ -1,0 +1,55 @@
+//! `landfall site adopt`.
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
+use landfall_api::shapes::vm::VmSelector;
+
+use super::site_run::Confirmation;
+use crate::session::{Ended, Session};
+use crate::summary::{Summary, vm_names};
+
+const PATH: &str = "/v1/site/adopt";
+
+#[derive(Debug, Args)]
+pub(crate) struct Adopt {
+    /// Their home, by its name or its CAP. Default: the only one that VMs here have come from.
+    site: Option<String>,
+    /// A VM that keeps its home. Repeat the option for more. Default: none. Example: --except web
+    #[arg(long, value_name = "VM")]
+    except: Vec<VmSelector>,
+    /// Only shows what would be done. Default: off.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    sure: Confirmation,
+}
+
+pub(super) async fn run(Adopt { site, except, dry_run, sure }: Adopt, session: &mut Session<'_>) -> Result<(), Ended> {
+    let except = except.iter().map(ToString::to_string).collect();
+    let mut request = SiteAdopt { site, except, dry_run, name: sure.name, yes: sure.yes };
+    if !request.yes && !dry_run && request.name.is_none() && session.console().can_ask() {
+        let check = SiteAdopt { dry_run: true, ..request.clone() };
+        let plan: SiteAdopted = session.ask(Method::POST, PATH, Some(&check), None, "checking").await?.shape()?;
+        let console = session.console();
+        console.message(&summary(&plan, true).text(&console.style));
+        request.name =
+            Some(console.prompt(&format!("Type {} to continue:", plan.from))).filter(|typed| !typed.is_empty());
+    }
+    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "adopting").await?;
+    let text = match session.prints_tables() {
+        true => summary(&answer.shape()?, dry_run).text(&session.console().style).into_bytes(),
+        false => answer.line(),
+    };
+    Ok(session.console().data(&text)?)
+}
+
+fn summary(SiteAdopted { from, vms }: &SiteAdopted, is_planned: bool) -> Summary {
+    let all = vm_names(vms.iter().map(|vm| &vm.name)).unwrap_or_default();
+    let unprotected = vm_names(vms.iter().filter(|vm| vm.replicates_to.is_none()).map(|vm| &vm.name));
+    let next = unprotected.as_ref().filter(|_| !is_planned).map(|_| "`landfall site protect --to SITE` protects them");
+    Summary::of(format!("This site {} the home of {all}.", if is_planned { "would become" } else { "is now" }))
+        .and([format!("If {from} returns while it is still paired, its old copies are kept from starting.")])
+        .each("Without a replica: ", unprotected)
+        .each("Next: ", next)
+}

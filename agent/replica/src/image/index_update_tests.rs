@@ -1,0 +1,256 @@
+//! An index that is brought to the next content in place is the one that a scan of everything would write; and whatever
+//! ends the agent meanwhile, it is found as it was before or as it is afterwards.
+
+use std::fs::{File, OpenOptions};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::message::data::Extent;
+use proptest::prelude::*;
+
+use super::durable::faults;
+use super::index::{HASH_BYTES, SPARSE, header};
+use super::regions::{self, REGION_BYTES, Region};
+use super::test_disk::MemoryDisk;
+use super::*;
+use landfall_kit::content::{StepClock, random_bytes};
+
+fn vda() -> DiskTarget {
+    "vda".parse().unwrap()
+}
+
+fn root(disk: &[u8]) -> Root {
+    Root(*blake3::hash(disk).as_bytes())
+}
+
+/// An index of `disk` in `folder`, kept under its root.
+fn whole_scan(folder: &IndexFolder, disk: &[u8]) -> Root {
+    let writer = folder.begin(&vda(), disk.len() as u64).unwrap();
+    let found = scan(&MemoryDisk(disk.to_vec()), 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(()));
+    let root = found.unwrap().root;
+    folder.keep(&vda(), &root).unwrap();
+    root
+}
+
+/// Brings the index of `from` to `disk`, of which `ranges` may have changed; the root that it found, and what differs.
+fn update(folder: &IndexFolder, index: &HashIndex, disk: &[u8], ranges: &[Range<u64>]) -> (Root, Vec<Extent>) {
+    let (mut update, mut extents) = (folder.begin_update(&vda(), index).unwrap(), Vec::new());
+    let mut sink = |extent| {
+        extents.push(extent);
+        Ok(())
+    };
+    let delta = scan_ranges(&MemoryDisk(disk.to_vec()), 0, ranges, &mut update, &mut sink).unwrap();
+    assert!(delta.read_bytes <= ranges.iter().map(|range| range.end - range.start).sum::<u64>());
+    (folder.keep_update(&vda(), update).unwrap(), extents)
+}
+
+fn hashes(index: &HashIndex) -> Vec<Hash> {
+    index.read(0, u64::MAX).unwrap()
+}
+
+/// Makes the index at `path` what the version before this one wrote.
+fn as_before(path: &Path, bytes: u64, root: Root) {
+    let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
+    for (number, region) in (0..).zip(Region::read(&file, 0, regions::count(bytes)).unwrap()) {
+        if region.hole_hash().is_none() {
+            Region::of([0; 32], region.holes).write(&file, number).unwrap();
+        }
+    }
+    file.write_all_at(&header(SPARSE, BLOCK_BYTES, bytes, Some(root)), 0).unwrap();
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+    #[test]
+    fn an_index_that_follows_its_disk_in_place_is_what_a_scan_of_everything_finds(
+        size in 65_536_usize..14_000_000,
+        hole in any::<(u32, u32)>(),
+        stored in 0_u8..3,
+        rounds in prop::collection::vec(prop::collection::vec((any::<u32>(), 1_usize..200_000, 0_u8..3), 0..5), 1..4),
+    ) {
+        let temporary = tempfile::tempdir().unwrap();
+        let folder = IndexFolder::open(temporary.path()).unwrap();
+        let mut disk = random_bytes(size, 1);
+        let (from, to) = (hole.0 as usize % size, hole.1 as usize % size);
+        disk[from.min(to)..from.max(to)].fill(0);
+        let mut now = whole_scan(&folder, &disk);
+        let path = temporary.path().join(format!("vda-{now}.index"));
+        match stored {
+            0 => as_before(&path, size as u64, now),
+            1 => {
+                let writer = IndexWriter::create(&path, size as u64, BLOCK_BYTES).unwrap();
+                let content = MemoryDisk(disk.clone());
+                scan(&content, 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap();
+            }
+            _ => {}
+        }
+        for writes in rounds {
+            let (before, mut ranges) = (disk.clone(), Ranges::new(size as u64));
+            for (at, length, kind) in writes {
+                let start = at as usize % size;
+                let end = (start + length).min(size);
+                match kind {
+                    0 => disk[start..end].fill(0),
+                    1 => disk[start..end].copy_from_slice(&random_bytes(end - start, u64::from(at))),
+                    // Written with what was there.
+                    _ => {}
+                }
+                ranges.push(start as u64 / 65_536 * 65_536..(end as u64).next_multiple_of(65_536).min(size as u64));
+            }
+            let index = folder.find_to_update(&vda(), &now).unwrap().unwrap();
+            let (found, extents) = update(&folder, &index, &disk, &ranges.finish());
+            prop_assert_eq!(found, root(&disk));
+            let sent: Vec<u64> = extents.iter().flat_map(|extent| {
+                let (first, end) = extent::block_range(extent);
+                first..end
+            }).collect();
+            let differ: Vec<u64> = before.chunks(4096).zip(disk.chunks(4096)).zip(0..)
+                .filter(|((a, b), _)| a != b).map(|(_, block)| block).collect();
+            prop_assert_eq!(sent, differ);
+            // Until the new content is asked for, the old one is there.
+            prop_assert_eq!(hashes(&folder.find(&vda(), &now).unwrap().unwrap()), hashes(&index));
+            folder.retain(&[(vda(), found)]).unwrap();
+            let kept: Vec<_> = std::fs::read_dir(temporary.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+            prop_assert_eq!(kept, [temporary.path().join(format!("vda-{found}.index"))]);
+            let index = folder.find(&vda(), &found).unwrap().unwrap();
+            let elsewhere = tempfile::tempdir().unwrap();
+            let reference = IndexFolder::open(elsewhere.path()).unwrap();
+            whole_scan(&reference, &disk);
+            let reference = reference.find(&vda(), &found).unwrap().unwrap();
+            prop_assert!(hashes(&index) == hashes(&reference));
+            prop_assert_eq!(index.compute_root().unwrap(), Some(found));
+            now = found;
+        }
+    }
+}
+
+/// A disk of three regions, one of them a hole, and what becomes of it.
+fn two_contents() -> (Vec<u8>, Vec<u8>, Vec<Range<u64>>) {
+    let region = REGION_BYTES as usize;
+    let mut old = random_bytes(region * 3 + 9000, 4);
+    old[region..region * 2].fill(0);
+    let mut new = old.clone();
+    let writes = [5000, region + 70_000, region * 3 + 8500];
+    writes.iter().for_each(|at| new[*at] ^= 1);
+    let ranges = writes.map(|at| at as u64 / 4096 * 4096..(at as u64 / 4096 + 1) * 4096);
+    (old, new, ranges.to_vec())
+}
+
+/// Overwrites the hashes of the blocks that differ, wherever the index is half-way: a power cut may have kept any of them.
+fn tear(folder: &Path, ranges: &[Range<u64>], bytes: u64) -> bool {
+    let partly = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let partly: Vec<_> = partly.filter(|path| path.extension().is_some_and(|end| end == "partly")).collect();
+    for path in &partly {
+        let file = File::options().write(true).open(path).unwrap();
+        let blocks = 4096 + regions::table_bytes(bytes);
+        for range in ranges {
+            file.write_all_at(&[0xee; 32], blocks + range.start / BLOCK_BYTES * HASH_BYTES).unwrap();
+        }
+        file.write_all_at(&[0xdd; 40], regions::place(1)).unwrap();
+    }
+    !partly.is_empty()
+}
+
+#[test]
+fn whatever_step_is_the_last_one_the_index_is_the_old_or_the_new_one() {
+    let (old, new, ranges) = two_contents();
+    let (mut ended, mut torn) = (0, 0);
+    for at in 0.. {
+        let temporary = tempfile::tempdir().unwrap();
+        let folder = IndexFolder::open(temporary.path()).unwrap();
+        let before = whole_scan(&folder, &old);
+        let index = folder.find_to_update(&vda(), &before).unwrap().unwrap();
+        let (expected, after) = (hashes(&index), root(&new));
+        // Everything from this step on is not done any more, as if the agent had been killed there.
+        faults::fail_from(Some(at), 5);
+        let mut noted = false;
+        let done = folder.begin_update(&vda(), &index).and_then(|mut update| {
+            scan_ranges(&MemoryDisk(new.clone()), 0, &ranges, &mut update, &mut |_| Ok(()))?;
+            assert_eq!(folder.keep_update(&vda(), update)?, after);
+            noted = true;
+            // The point is acknowledged from here on.
+            folder.retain(&[(vda(), after)])
+        });
+        faults::fail_from(None, 0);
+        torn += u32::from(tear(temporary.path(), &ranges, new.len() as u64));
+        let folder = IndexFolder::open(temporary.path()).unwrap();
+        if noted {
+            let found = folder.find(&vda(), &after).unwrap().unwrap();
+            assert_eq!((found.root(), found.compute_root().unwrap()), (Some(after), Some(after)), "step {at}");
+            assert_eq!(found.read(0, 2).unwrap()[1], tree::data_hash(new.len() as u64, 4096, &new[4096..8192]));
+            folder.retain(&[(vda(), after)]).unwrap();
+            assert_eq!(std::fs::read_dir(temporary.path()).unwrap().count(), 1, "step {at}");
+        } else {
+            assert!(hashes(&folder.find(&vda(), &before).unwrap().unwrap()) == expected, "step {at}");
+        }
+        if done.is_ok() {
+            break;
+        }
+        ended += 1;
+    }
+    assert!(ended >= 12 && torn >= 5, "{ended} steps, {torn} of them in the middle of the index");
+}
+
+#[test]
+fn a_log_that_is_damaged_or_of_another_index_changes_nothing() {
+    let (old, new, ranges) = two_contents();
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = IndexFolder::open(temporary.path()).unwrap();
+    let before = whole_scan(&folder, &old);
+    let index = folder.find(&vda(), &before).unwrap().unwrap();
+    let (after, _) = update(&folder, &index, &new, &ranges);
+    let log = temporary.path().join(format!("vda-{after}.redo"));
+    let good = std::fs::read(&log).unwrap();
+    for at in [0, 9, 45, 100, good.len() / 2, good.len() - 1] {
+        let mut bad = good.clone();
+        bad[at] ^= 1;
+        for bytes in [&bad[..], &good[..at]] {
+            std::fs::write(&log, bytes).unwrap();
+            assert!(folder.find(&vda(), &after).unwrap().is_none(), "byte {at}");
+            assert!(hashes(&folder.find(&vda(), &before).unwrap().unwrap()) == hashes(&index), "byte {at}");
+        }
+    }
+    // Given up: the old one goes on.
+    std::fs::write(&log, &good).unwrap();
+    folder.retain(&[(vda(), before)]).unwrap();
+    assert!(!log.exists() && folder.find(&vda(), &before).unwrap().is_some());
+}
+
+#[test]
+fn a_few_changes_of_a_large_disk_cost_a_few_kilobytes() {
+    /// 100 GiB that say of themselves that they are zeroes, but for one byte in each tenth of them.
+    struct Large;
+    const BYTES: u64 = 100 << 30;
+    impl Readable for Large {
+        fn bytes(&self) -> u64 {
+            BYTES
+        }
+        fn run_at(&self, _: u64, max: u64) -> Result<Stretch, landfall_proto::Refusal> {
+            Ok(Stretch { hole: false, length: max })
+        }
+        fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), landfall_proto::Refusal> {
+            buffer.fill((offset / (BYTES / 10)) as u8 + 1);
+            Ok(())
+        }
+    }
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = IndexFolder::open(temporary.path()).unwrap();
+    let mut writer = folder.begin(&vda(), BYTES).unwrap();
+    // What the hashes of its holes are does not matter here; to find them would take minutes.
+    (0..BYTES / REGION_BYTES).for_each(|_| writer.push_hole([7; 32]).unwrap());
+    let before = writer.finish().unwrap();
+    folder.keep(&vda(), &before).unwrap();
+    let index = folder.find_to_update(&vda(), &before).unwrap().unwrap();
+    let ranges: Vec<_> = (0..10).map(|tenth| tenth * (BYTES / 10)).map(|at| at..at + 65_536).collect();
+    let mut update = folder.begin_update(&vda(), &index).unwrap();
+    let delta = scan_ranges(&Large, 0, &ranges, &mut update, &mut |_| Ok(())).unwrap();
+    assert_eq!(delta, Delta { read_bytes: 655_360, changed_bytes: 655_360 });
+    let after = folder.keep_update(&vda(), update).unwrap();
+    let log = temporary.path().join(format!("vda-{after}.redo"));
+    let length = std::fs::metadata(&log).unwrap().len();
+    assert!(length < 400_000, "{length} bytes");
+    let index = folder.find(&vda(), &after).unwrap().unwrap();
+    assert!(after != before && index.compute_root().unwrap() == Some(after));
+}

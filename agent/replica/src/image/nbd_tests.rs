@@ -1,0 +1,260 @@
+//! The NBD client with a real server, and with servers that say what no server should.
+
+use std::io::{Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::nbd::{Export, Nbd};
+use super::nbd_reply::{Found, Request, receive};
+use super::source::{Readable, Source, Stretch};
+use super::test_disk::whole;
+use landfall_kit::content::random_bytes;
+use landfall_kit::nbd::{QemuNbd, has_qemu_nbd, qemu};
+
+const MIB: u64 = 1 << 20;
+
+fn export(socket: &Path, changed: &str) -> Export {
+    Export { socket: socket.to_owned(), name: "vda".to_owned(), changed: Some(changed.to_owned()) }
+}
+
+#[test]
+fn a_real_server_shows_the_disk_its_holes_and_what_was_written_since_the_mark() {
+    if !has_qemu_nbd("views of a disk") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let (raw, image) = (folder.path().join("disk.raw"), folder.path().join("disk.qcow2"));
+    let mut content = random_bytes(12 << 20, 5);
+    content[3 << 20..7 << 20].fill(0);
+    std::fs::write(&raw, &content).unwrap();
+    let path = image.to_str().unwrap();
+    qemu("qemu-img", &["convert", "-f", "raw", "-O", "qcow2", raw.to_str().unwrap(), path]);
+    qemu("qemu-img", &["bitmap", "--add", "-g", "65536", path, "mark"]);
+    qemu("qemu-io", &["-c", "write -P 7 1M 100k", "-c", "write -P 9 5M 4k", "-c", "write -z 10M 64k", path]);
+    content[1 << 20..(1 << 20) + 100 * 1024].fill(7);
+    content[5 << 20..(5 << 20) + 4096].fill(9);
+    content[10 << 20..(10 << 20) + 65_536].fill(0);
+
+    let server = QemuNbd::show(&folder.path().join("nbd"), &image, "qcow2", Some("mark"));
+    let source = Source::view(&export(&server.socket, "qemu:dirty-bitmap:mark"), 12 * MIB).unwrap();
+    assert!(whole(&source) == content);
+    assert_eq!(source.run_at(3 * MIB, 9 * MIB).unwrap(), Stretch { hole: true, length: 2 * MIB });
+    assert_eq!(source.run_at(4 * MIB, 4096).unwrap(), Stretch { hole: true, length: 4096 });
+    let changed = [MIB..MIB + 131_072, 5 * MIB..5 * MIB + 65_536, 10 * MIB..10 * MIB + 65_536];
+    assert_eq!(source.changed().unwrap().unwrap(), changed);
+    let unknown = Source::view(&export(&server.socket, "qemu:dirty-bitmap:other"), 12 * MIB).unwrap();
+    assert_eq!(unknown.changed().unwrap(), None, "a mark that the server does not have");
+    let refusal = Source::view(&export(&server.socket, "x"), 11 * MIB).err().unwrap();
+    assert_eq!(refusal.code, "image_size");
+    let none = Export { name: "vdb".to_owned(), ..export(&server.socket, "x") };
+    assert!(Source::view(&none, 12 * MIB).err().unwrap().message.contains("not offered"));
+
+    // What ends an instant: the server is gone, and nothing more is read.
+    drop(server);
+    let refusal = source.read_at(0, &mut [0; 4096]).unwrap_err();
+    assert!(refusal.code == "disk_view" && refusal.remedy.is_some(), "{refusal}");
+    assert!(source.changed().is_err() && source.read_at(0, &mut [0; 4096]).is_err());
+}
+
+fn option_reply(option: u32, kind: u32, body: &[u8]) -> Vec<u8> {
+    let mut reply = 0x0003_e889_0455_65a9_u64.to_be_bytes().to_vec();
+    [option, kind, body.len() as u32].iter().for_each(|number| reply.extend(number.to_be_bytes()));
+    reply.extend(body);
+    reply
+}
+
+/// All that a server of a disk of 1 MiB says before it is asked to read.
+fn greeting() -> Vec<u8> {
+    let size = [&[0, 0][..], &MIB.to_be_bytes(), &[0, 1]].concat();
+    let context = |number: u8, name: &str| [&[0, 0, 0, number], name.as_bytes()].concat();
+    [
+        b"NBDMAGICIHAVEOPT\0\x03".to_vec(),
+        option_reply(8, 1, &[]),
+        option_reply(10, 4, &context(1, "base:allocation")),
+        option_reply(10, 4, &context(2, "changed")),
+        option_reply(10, 1, &[]),
+        option_reply(7, 3, &size),
+        option_reply(7, 1, &[]),
+    ]
+    .concat()
+}
+
+/// A server that says `greeting`, and then `answer` to the first request.
+fn server(socket: &Path, greeting: Vec<u8>, answer: impl FnOnce(u64) -> Vec<u8> + Send + 'static) -> JoinHandle<()> {
+    let listener = UnixListener::bind(socket).unwrap();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        // A client that gives up closes its end: what is written or read then fails, and the server is done.
+        let speak = || -> std::io::Result<()> {
+            stream.write_all(&greeting)?;
+            let mut head = [0; 16];
+            stream.read_exact(&mut head[..4])?;
+            while head[8..12] != 7u32.to_be_bytes() {
+                stream.read_exact(&mut head)?;
+                let length = u32::from_be_bytes(head[12..].try_into().unwrap());
+                stream.read_exact(&mut vec![0; length as usize])?;
+            }
+            let mut request = [0; 28];
+            stream.read_exact(&mut request)?;
+            stream.write_all(&answer(u64::from_be_bytes(request[8..16].try_into().unwrap())))?;
+            // Until the client closes.
+            std::io::copy(&mut stream, &mut std::io::sink()).map(drop)
+        };
+        drop(speak());
+    })
+}
+
+fn chunk(handle: u64, flags: u16, kind: u16, body: &[u8]) -> Vec<u8> {
+    let mut chunk = 0x668e_33ef_u32.to_be_bytes().to_vec();
+    chunk.extend(flags.to_be_bytes());
+    chunk.extend(kind.to_be_bytes());
+    chunk.extend(handle.to_be_bytes());
+    chunk.extend((body.len() as u32).to_be_bytes());
+    chunk.extend(body);
+    chunk
+}
+
+fn data(handle: u64, flags: u16, offset: u64, bytes: &[u8]) -> Vec<u8> {
+    chunk(handle, flags, 1, &[&offset.to_be_bytes(), bytes].concat())
+}
+
+fn simple(handle: u64, error: u32) -> Vec<u8> {
+    [&0x6744_6698_u32.to_be_bytes()[..], &error.to_be_bytes(), &handle.to_be_bytes()].concat()
+}
+
+/// What a server says to the request with that number.
+type Answer = fn(u64) -> Vec<u8>;
+
+#[test]
+fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
+    let folder = tempfile::tempdir().unwrap();
+    let says = |name: &str, greeting: Vec<u8>, answer: Answer| {
+        let socket = folder.path().join(name);
+        let server = server(&socket, greeting, answer);
+        let read = |nbd: Nbd| {
+            let mut buffer = [0; 4096];
+            nbd.read_at(8192, &mut buffer).map(|()| buffer)
+        };
+        let done = Nbd::open(&export(&socket, "changed"), Duration::from_millis(300)).and_then(read);
+        server.join().unwrap();
+        done
+    };
+    let good = says("good", greeting(), |handle| data(handle, 1, 8192, &[7; 4096]));
+    assert_eq!(good.unwrap(), [7; 4096]);
+    let parts = |handle| [data(handle, 0, 8192 + 96, &[7; 4000]), data(handle, 1, 8192, &[7; 96])].concat();
+    assert_eq!(says("parts", greeting(), parts).unwrap(), [7; 4096]);
+
+    let answers: [(&str, Answer, &str); 11] = [
+        ("silence", |_| Vec::new(), "did not answer within 0.3 s"),
+        ("half", |handle| data(handle, 1, 8192, &[7; 4096])[..1000].to_vec(), "did not answer within 0.3 s"),
+        ("short", |handle| data(handle, 1, 8192, &[7; 4095]), "lacks bytes"),
+        ("long", |handle| data(handle, 1, 8192, &[7; 4097]), "not asked for"),
+        ("before", |handle| data(handle, 1, 0, &[7; 4096]), "not asked for"),
+        ("twice", |handle| [data(handle, 0, 8192, &[7; 96]), data(handle, 1, 8192, &[7; 4096])].concat(), "twice"),
+        ("another", |handle| data(handle + 1, 1, 8192, &[7; 4096]), "not open"),
+        ("huge", |handle| [&chunk(handle, 1, 1, &[])[..16], &[255; 20]].concat(), "not asked for"),
+        ("simple", |handle| simple(handle, 0), "simple reply"),
+        ("other", |_| b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(), "it begins with"),
+        ("worn", |handle| chunk(handle, 1, 0x8001, b"\0\0\0\x05\0\x04worn"), "the server reports: worn (Input/output"),
+    ];
+    for (name, answer, why) in answers {
+        let refusal = says(name, greeting(), answer).unwrap_err();
+        assert!(refusal.message.contains(why), "{name}: {refusal}");
+    }
+    for cut in [0, 5, 17, 30, 60, greeting().len() - 1] {
+        says(&format!("cut{cut}"), greeting()[..cut].to_vec(), |_| Vec::new()).unwrap_err();
+    }
+    let endless = [greeting()[..18].to_vec(), option_reply(8, 3, &[0; 12]).repeat(70)].concat();
+    assert!(says("endless", endless, |_| Vec::new()).unwrap_err().message.contains("does not end"));
+    let gone = Nbd::open(&export(&folder.path().join("none"), "x"), Duration::from_secs(1)).unwrap_err();
+    assert!(gone.message.contains("none") && gone.remedy.is_some(), "{gone}");
+}
+
+/// What comes of a request of which `said` is the answer.
+fn heard(mut said: &[u8], request: &Request) -> std::io::Result<Result<Found, String>> {
+    let mut open = Some(request.clone());
+    loop {
+        let (_, request, last) = receive(&mut said, |handle| open.take().filter(|_| handle == 5))?;
+        if last {
+            return request.finish();
+        }
+        open = Some(request);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #[test]
+    fn a_read_is_whole_exactly_where_each_byte_has_come_once(
+        parts in prop::collection::vec((1_usize..3000, any::<bool>()), 1..12),
+        order: u64,
+        fault in 0_usize..4,
+        flip in (any::<u32>(), 0_u8..8),
+    ) {
+        let length: usize = parts.iter().map(|(length, _)| length).sum();
+        let (mut content, mut chunks, mut at) = (random_bytes(length, order), Vec::new(), 0);
+        for (length, hole) in parts {
+            let offset = 4096 + at as u64;
+            if hole {
+                content[at..at + length].fill(0);
+                let body = [&offset.to_be_bytes()[..], &(length as u32).to_be_bytes()].concat();
+                chunks.push(chunk(5, 0, 2, &body));
+            } else {
+                chunks.push(data(5, 0, offset, &content[at..at + length]));
+            }
+            at += length;
+        }
+        let victim = order as usize % chunks.len();
+        chunks.rotate_left(victim);
+        match fault {
+            1 => drop(chunks.remove(victim)),
+            2 => chunks.push(chunks[victim].clone()),
+            _ => {}
+        }
+        chunks.push(chunk(5, 1, 0, &[]));
+        let (mut said, request) = (chunks.concat(), Request::read(4096, length as u32));
+        match heard(&said, &request) {
+            Ok(Ok(Found::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes == content),
+            other => prop_assert!((1..3).contains(&fault) && other.is_err(), "{other:?}"),
+        }
+        // Any one bit: whatever is made of it, no more than was asked for.
+        let at = flip.0 as usize % said.len();
+        said[at] ^= 1 << flip.1;
+        if let Ok(Ok(Found::Bytes(bytes, _))) = heard(&said, &request) {
+            prop_assert_eq!(bytes.len(), length);
+        }
+        drop(heard(&said, &Request::status(4096, length as u32)));
+    }
+
+    #[test]
+    fn a_status_covers_what_was_asked_for_by_extents_that_each_go_on(
+        extents in prop::collection::vec((0_u32..5000, 0_u32..4), 1..9),
+        asked in 1_u32..9000,
+    ) {
+        let numbers: Vec<u8> =
+            extents.iter().flat_map(|(length, flags)| [length.to_be_bytes(), flags.to_be_bytes()].concat()).collect();
+        let said = chunk(5, 1, 5, &[&[0, 0, 0, 2], &numbers[..]].concat());
+        let before: u32 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();
+        let sound = extents.iter().all(|(length, _)| *length > 0) && before < asked;
+        match heard(&said, &Request::status(0, asked)) {
+            Ok(found) => prop_assert!(sound && found == Ok(Found::Status(vec![(2, extents)]))),
+            Err(_) => prop_assert!(!sound),
+        }
+    }
+}
+
+#[test]
+fn a_client_that_ends_leaves_no_thread_behind() {
+    let folder = tempfile::tempdir().unwrap();
+    let socket = folder.path().join("nbd");
+    let server = server(&socket, greeting(), |_| Vec::new());
+    let nbd = Nbd::open(&export(&socket, "changed"), Duration::from_secs(60)).unwrap();
+    drop(nbd);
+    // Its end of the line is closed, and the server has nobody to wait for.
+    server.join().unwrap();
+    assert!(UnixStream::connect(&socket).is_err());
+}

@@ -1,0 +1,20 @@
+//! The cluster itself: who owns the CAP, who votes, who is lost, and what a member may do.
+
+pub mod cap_address;
+pub mod drain;
+pub mod farewell;
+pub mod flapping;
+pub mod lease;
+pub mod levels;
+pub mod node_loss;
+pub mod peer_list;
+pub mod proposing;
+pub mod recovery;
+pub mod rehoming;
+pub mod renewal;
+pub mod rollback;
+pub mod rotation;
+pub mod standing;
+pub mod succession;
+pub mod twins;
+pub mod voters;

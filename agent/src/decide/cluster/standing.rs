@@ -1,0 +1,259 @@
+//! Whether a node may stand for election, and when: only while a majority of the voters hears no leader, and hears this
+//! node; and after a wait that it draws anew for each try, so that of two nodes one is the first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use landfall_proto::id::MemberId;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::seam::Time;
+
+/// Leases without a new entry after which a witness may stand: an entry that only it and the dead leader hold would
+/// otherwise leave nobody electable. An owner that lives adds one every three seconds, two in that time; that it is the
+/// leader in this node's books proves nothing, since those keep a dead leader's name.
+const WITNESS_STANDS_AFTER: u32 = 3;
+
+/// Leases for which a node does not stand again after it learned of a longer log. Only the node with that log, perhaps
+/// a witness, can be elected, and each new term meanwhile would make its next try obsolete. The time fits two of its
+/// tries.
+const BEHIND_WAITS: u32 = 3;
+
+/// Leases for which the last leader lets the others go first. It has just failed to lead, perhaps for want of a processor,
+/// and would win again by its longer log. The others wait one lease for it, and half a lease more at most.
+const LAST_LEADER_WAITS: u32 = 3;
+
+/// From when a node that hears no leader counts its first wait. `heard` is when it last heard one, and `has_led` says
+/// that the last leader that it knew was itself.
+pub fn quiet_from(heard: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
+    // Of two voters, the other cannot be elected without it.
+    if has_led && voters > 2 {
+        return now.after(lease * LAST_LEADER_WAITS);
+    }
+    heard.map_or(now, |heard| heard.after(lease))
+}
+
+/// What a node knows when it asks itself whether to stand.
+#[derive(Clone, Debug)]
+pub struct Hearing {
+    /// The node.
+    pub me: MemberId,
+    /// Who votes.
+    pub voters: BTreeSet<MemberId>,
+    /// Whether the node only votes.
+    pub witness: bool,
+    /// Whether something that the owner should have cannot be had there.
+    pub unfit: bool,
+    /// Whether it hears a leader, or is one.
+    pub hears: bool,
+    /// For how long its log has not grown.
+    pub still: Duration,
+    /// Of the others that answered, whether they hear a leader.
+    pub answers: BTreeMap<MemberId, bool>,
+}
+
+/// Whether the node may stand; `None` where the answers so far leave it open.
+pub fn is_due(hearing: &Hearing, lease: Duration) -> Option<bool> {
+    let Hearing { me, voters, .. } = hearing;
+    let waits = (hearing.witness || hearing.unfit) && hearing.still < lease * WITNESS_STANDS_AFTER;
+    if hearing.hears || waits || !voters.contains(me) {
+        return Some(false);
+    }
+    let said = |wanted: bool| {
+        let answered = hearing.answers.iter().filter(|(voter, _)| voters.contains(voter) && *voter != me);
+        answered.filter(|(_, hears)| **hears == wanted).count()
+    };
+    if (1 + said(false)) * 2 > voters.len() || planted::is(Bug::StandsUnasked) {
+        return Some(true);
+    }
+    (said(true) * 2 >= voters.len()).then_some(false)
+}
+
+/// What a node's wait depends on, beside the time.
+#[derive(Clone, Copy, Debug)]
+pub struct Ballot {
+    /// The term of the vote that the node gave last, or asked for.
+    pub vote_term: u64,
+    /// Whether it has learned of a longer log than its own since.
+    pub is_behind: bool,
+    /// Its place among the voters, and how many there are.
+    pub place: (u32, u32),
+}
+
+impl Ballot {
+    /// The ballot of `me`. Who is first goes round with the terms, so that no node that leads badly is always the one.
+    pub fn of(me: MemberId, voters: &BTreeSet<MemberId>, vote_term: u64, is_behind: bool) -> Self {
+        let count = voters.len().max(1) as u64;
+        let before = voters.range(..me).count() as u64;
+        Self { vote_term, is_behind, place: (((before + vote_term) % count) as u32, count as u32) }
+    }
+}
+
+/// A node's wait before it stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// When it stands, if it is due then.
+    pub stands_at: Time,
+    /// The vote that it had given last, or asked for, when the wait began.
+    vote_term: u64,
+}
+
+impl Wait {
+    /// The wait that goes on or begins at `now` of a node that hears no leader: `before` is the one that it had,
+    /// `quiet_from` when the last leader's lease ended for it. A vote that was given or asked for meanwhile begins it
+    /// anew, since somebody may be about to lead by it. `draw` is a random number.
+    ///
+    /// The first try comes a quarter to half a lease after the last leader's: two heartbeats may have been lost on the
+    /// way to one voter, whose lease is over that much earlier than the others'. That time is divided by the voters,
+    /// who have all given their last vote to that leader: each draws from the first half of its own part, so that none
+    /// takes away the votes of another. A candidate that was not elected waits for half a lease to a whole one, so that
+    /// one with a longer log, which waits for the first time, is the next to stand; one that has learned of a longer
+    /// log leaves the next tries to that log's node.
+    pub fn next(before: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, draw: u64) -> Self {
+        let Ballot { vote_term, is_behind, place: (place, places) } = ballot;
+        // The draw's share of all numbers, in thousandths.
+        let draw = ((u128::from(draw) * 1_000) >> u64::BITS) as u32;
+        let (from, least, share) = match before {
+            Some(wait) if wait.vote_term == vote_term => return wait,
+            Some(_) if is_behind => (now.after(lease * BEHIND_WAITS), lease / 2, draw),
+            Some(_) => (now, lease / 2, draw),
+            None => (quiet_from, lease / 4, (1_000 * place + draw / 2) / places),
+        };
+        let share = if planted::is(Bug::WaitNotDrawn) { 0 } else { share };
+        Self { stands_at: from.after(least + least * share / 1_000), vote_term }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LEASE: Duration = Duration::from_secs(2);
+
+    fn hearing(voters: u64, answers: &[(u64, bool)]) -> Hearing {
+        let id = MemberId::from_number;
+        Hearing {
+            me: id(1),
+            voters: (1..=voters).map(id).collect(),
+            witness: false,
+            unfit: false,
+            hears: false,
+            still: Duration::ZERO,
+            answers: answers.iter().map(|(voter, hears)| (id(*voter), *hears)).collect(),
+        }
+    }
+
+    #[test]
+    fn a_node_stands_once_a_majority_hears_no_leader_and_hears_it() {
+        type Case = (u64, &'static [(u64, bool)], Option<bool>);
+        let cases: [Case; 9] = [
+            (1, &[], Some(true)),
+            (2, &[], None),
+            (2, &[(2, false)], Some(true)),
+            (2, &[(2, true)], Some(false)),
+            (3, &[], None),
+            (3, &[(3, false)], Some(true)),
+            (3, &[(2, true)], None),
+            (3, &[(2, true), (3, true)], Some(false)),
+            (5, &[(2, true), (3, false), (4, false)], Some(true)),
+        ];
+        for (voters, answers, due) in cases {
+            assert_eq!(is_due(&hearing(voters, answers), LEASE), due, "{voters} {answers:?}");
+        }
+        // Non-voters do not count.
+        assert_eq!(is_due(&hearing(3, &[(8, false), (9, false)]), LEASE), None);
+    }
+
+    #[test]
+    fn a_node_that_hears_a_leader_or_does_not_vote_never_stands() {
+        let answers = [(2, false), (3, false)];
+        assert_eq!(is_due(&Hearing { hears: true, ..hearing(3, &answers) }, LEASE), Some(false));
+        let outside = Hearing { me: MemberId::from_number(9), ..hearing(3, &answers) };
+        assert_eq!(is_due(&outside, LEASE), Some(false));
+    }
+
+    #[test]
+    fn a_witness_stands_after_three_leases_without_an_entry() {
+        let witness = |still| Hearing { witness: true, still, ..hearing(3, &[(2, false)]) };
+        assert_eq!(is_due(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
+        assert_eq!(is_due(&witness(LEASE * 3), LEASE), Some(true));
+    }
+
+    #[test]
+    fn a_candidate_waits_for_a_quarter_of_a_lease_and_its_draw_and_longer_after_a_vote() {
+        let at = |ms| Time(Duration::from_millis(ms));
+        let alone = |vote_term, is_behind| Ballot { vote_term, is_behind, place: (0, 1) };
+        let first = |draw| Wait::next(None, at(10_000), alone(4, false), at(10_100), LEASE, draw);
+        assert_eq!(first(0).stands_at, at(10_500));
+        assert_eq!(first(u64::MAX / 2 + 1).stands_at, at(10_625));
+        assert!(first(u64::MAX).stands_at < at(10_750));
+        // It goes on as it began, whatever is drawn, until there was a vote.
+        let again = |ballot, draw| Wait::next(Some(first(0)), at(10_000), ballot, at(10_400), LEASE, draw);
+        let next = |vote_term, draw| again(alone(vote_term, false), draw);
+        assert_eq!(next(4, u64::MAX), first(0));
+        assert_eq!(next(5, 0).stands_at, at(11_400));
+        assert!(next(5, u64::MAX).stands_at > at(12_390));
+        // The node with the longer log may try twice, or thrice, before a node that lacks entries takes another term.
+        assert_eq!(again(alone(4, true), 0), first(0));
+        assert_eq!(again(alone(5, true), 0).stands_at, at(17_400));
+    }
+
+    #[test]
+    fn no_two_voters_of_a_dead_leader_stand_at_once_whatever_they_draw_and_each_is_the_first_in_some_term() {
+        for count in 2..=7 {
+            let voters: BTreeSet<MemberId> = (1..=count).map(|number| MemberId::from_number(number * 77)).collect();
+            let mut firsts = BTreeSet::new();
+            for vote_term in 9..9 + count {
+                let stands = |me: &MemberId, draw| {
+                    let ballot = Ballot::of(*me, &voters, vote_term, false);
+                    Wait::next(None, Time::default(), ballot, Time::default(), LEASE, draw).stands_at.0
+                };
+                let mut spans: Vec<_> = voters.iter().map(|me| (stands(me, 0), stands(me, u64::MAX), *me)).collect();
+                spans.sort();
+                firsts.insert(spans[0].2);
+                assert!(spans[0].0 >= LEASE / 4 && spans[spans.len() - 1].1 < LEASE / 2, "{spans:?}");
+                for pair in spans.windows(2) {
+                    assert!(pair[1].0 - pair[0].1 > LEASE / 4 / (2 * count as u32 + 1), "{count} voters: {spans:?}");
+                }
+            }
+            assert_eq!(firsts, voters, "the turn goes round");
+        }
+    }
+
+    fn answers() -> impl Strategy<Value = Vec<(u64, bool)>> {
+        prop::collection::vec((2u64..8, any::<bool>()), 0..8)
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_decided_stands_whatever_the_others_answer(voters in 1u64..8, first in answers(), more in answers()) {
+            let asked = hearing(voters, &first);
+            let mut later = asked.clone();
+            for (voter, hears) in more {
+                later.answers.entry(MemberId::from_number(voter)).or_insert(hears);
+            }
+            if let Some(due) = is_due(&asked, LEASE) {
+                prop_assert_eq!(is_due(&later, LEASE), Some(due));
+            }
+            let silent = asked.answers.iter().filter(|(voter, hears)| asked.voters.contains(voter) && !**hears).count();
+            if is_due(&asked, LEASE) == Some(true) {
+                prop_assert!(2 * (silent + 1) > asked.voters.len(), "a minority alone never stands");
+            }
+        }
+    }
+
+    #[test]
+    fn the_last_leader_stands_after_all_others_if_they_can_do_without_it() {
+        let lease = Duration::from_secs(2);
+        let now = Time(Duration::from_secs(100));
+        let voters: BTreeSet<MemberId> = (1..=3).map(MemberId::from_number).collect();
+        let stands_at = |me, heard, has_led, draw| {
+            let ballot = Ballot::of(MemberId::from_number(me), &voters, 7, false);
+            Wait::next(None, quiet_from(heard, has_led, voters.len(), now, lease), ballot, now, lease, draw).stands_at
+        };
+        let others = [2, 3].map(|other| stands_at(other, Some(now), false, u64::MAX));
+        assert!(others.iter().all(|other| other.after(lease) < stands_at(1, None, true, 0)));
+        assert_eq!(quiet_from(None, true, 2, now, lease), now);
+    }
+}

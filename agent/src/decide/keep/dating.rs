@@ -1,0 +1,96 @@
+//! When each point has arrived at this site, and which was here before a time. A primary can lie about its own clock.
+//!
+//! A date belongs to a point's number and content together: numbers are used again after a failover from an older point.
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::point::{Point, PointState};
+use landfall_proto::model::{Dating, PointName, Replica};
+use landfall_store::State;
+
+/// A listed point, as one node has first seen it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sighting {
+    /// The point.
+    pub point: PointName,
+    /// Its instant, as its sender claims.
+    pub taken_at: UnixMillis,
+    /// Whether it stays once there is a newer one.
+    pub stays: bool,
+    /// When the node saw it.
+    pub at: UnixMillis,
+    /// Whether it was there when the node opened the replica, so that it may be much older.
+    pub was_there: bool,
+}
+
+impl Sighting {
+    /// `point`, seen `at`.
+    pub fn of(point: &Point, at: UnixMillis, was_there: bool) -> Self {
+        Self { point: name_of(point), taken_at: point.taken_at, stays: point.stays, at, was_there }
+    }
+}
+
+/// The number and content of `point`.
+pub fn name_of(point: &Point) -> PointName {
+    PointName { sequence: point.sequence, root: point.root }
+}
+
+/// What the holder of `replica` has to commit. A point that the next one replaces is dated only once it has lasted for
+/// `minute_ms`, so the commits do not grow with the frequency.
+pub fn due(state: &State, replica: &Replica, seen: &[Sighting], now: UnixMillis, minute_ms: u64) -> Option<Dating> {
+    let (vm, dates) = (replica.vm.id, state.site.dates_of(replica.vm.id).unwrap_or_default());
+    let is_undated = |one: &&Sighting| dates.iter().all(|(point, _)| *point != one.point);
+    let is_first = state.site.dates_of(vm).is_none();
+    let lasts = |one: &&Sighting| is_first || one.stays || now.0.abs_diff(one.at.0) >= minute_ms;
+    let dated = |one: &Sighting| {
+        let earlier = known_by(state, vm, one.point, one.taken_at).filter(|_| one.was_there);
+        (one.point, earlier.map_or(one.at, |earlier| earlier.min(one.at)))
+    };
+    let add: Vec<_> = seen.iter().filter(is_undated).filter(lasts).map(dated).collect();
+    let is_gone = |point: &PointName| seen.iter().all(|one| one.point != *point);
+    let drop = dates.iter().filter(|(point, _)| is_gone(point)).map(|(point, _)| point.sequence).collect();
+    (!add.is_empty()).then_some(Dating { vm, epoch: replica.epoch, add, drop })
+}
+
+/// The earliest time by which `point` is known to have been here.
+fn known_by(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
+    let site = &state.site;
+    let kept = site.kept_as(vm, point).map(|kept| kept.at);
+    if let Some(dates) = site.dates_of(vm) {
+        return dates.iter().filter(|(dated, _)| *dated == point).map(|(_, at)| *at).chain(kept).min();
+    }
+    // Below level 5 the site only knows which number was the newest at some times. That holds within one replica.
+    let newest = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
+    let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
+    let covering = newest().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
+    // Only for what was here before this site dated anything does the sender's clock count.
+    let claimed = newest().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
+    covering.chain(kept).chain(claimed).min()
+}
+
+/// The newest of `points`, oldest first, that this site had by `time`; without a time, the newest. `seen` is the number
+/// of the newest one that its holder had seen by then, which may not be committed yet.
+pub fn newest_before<'a>(
+    state: &State,
+    vm: VmId,
+    points: &'a [Point],
+    time: Option<UnixMillis>,
+    seen: Option<u64>,
+) -> Option<&'a Point> {
+    let is_before = |point: &Point, time| seen == Some(point.sequence) || was_here_by(state, vm, point, time);
+    let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
+    listed.find(|point| time.is_none_or(|time| is_before(point, time)))
+}
+
+/// Whether `point` is known to have arrived by `time`.
+pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
+    known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
+}
+
+/// The instant of a point. It cannot be later than its arrival, whatever its sender says.
+pub fn instant(state: &State, vm: VmId, point: &Point) -> UnixMillis {
+    known_by(state, vm, name_of(point), point.taken_at).map_or(point.taken_at, |at| at.min(point.taken_at))
+}
+
+#[cfg(test)]
+#[path = "dating_tests.rs"]
+mod tests;

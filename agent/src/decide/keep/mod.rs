@@ -1,0 +1,12 @@
+//! The receiving end: where a replica goes, how much room it gets, and which of its points stay.
+
+pub mod copies;
+pub mod dating;
+pub mod former;
+pub mod kept;
+pub mod leftover;
+pub mod placement;
+pub mod points;
+pub mod reserve;
+pub mod share;
+pub mod take_over;

@@ -1,0 +1,11 @@
+//! What operators are told: the findings of `doctor`, their causes, and notices.
+
+pub mod cap_address_findings;
+pub mod causes;
+pub mod doctor;
+pub mod notice;
+pub mod notice_text;
+pub mod rotation_findings;
+pub mod silence;
+pub mod storage_name;
+pub mod typed_settings;

@@ -1,0 +1,75 @@
+//! A disk that has another size than its replica.
+//!
+//! One that has grown is followed automatically: its replica is made larger as soon as both clusters have committed
+//! that (`send/reshape.rs`), and until then there is nothing for anybody to do. One that shrank is a mistake more
+//! often than not, and what is beyond its new end would be lost: an operator decides.
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::folder::SHRUNK_REMEDY;
+
+/// The code of a disk that shrank.
+pub const DISK_RESIZED: &str = "disk_resized";
+
+/// Whether a sender's `fault` lasts until a person mends it.
+pub fn needs_a_person(fault: &Refusal) -> bool {
+    [DISK_RESIZED, "shrunk", "disk_size", "format_unclear"].contains(&fault.code.as_str())
+}
+
+/// Whether the disk `target` has as many bytes as its replica.
+pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal> {
+    let refusal = match disk.cmp(&replica) {
+        std::cmp::Ordering::Equal => return Ok(()),
+        std::cmp::Ordering::Greater => {
+            let message = format!(
+                "disk '{target}' has grown from {replica} to {disk} bytes: its replica is enlarged automatically, \
+                 then replication continues"
+            );
+            Refusal::new(Class::Failed, Code::DiskGrowing.word(), message)
+        }
+        std::cmp::Ordering::Less => {
+            let message = format!("disk '{target}' has shrunk: it has {disk} bytes, and its replica has {replica}");
+            Refusal::new(Class::Refused, DISK_RESIZED, message).remedy(SHRUNK_REMEDY)
+        }
+    };
+    Err(refusal.field("disk"))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_disk_that_grew_needs_nobody_and_one_that_shrank_does() {
+        let check = |disk| check(&"vda".parse().unwrap(), 4096, disk);
+        assert_eq!(check(4096), Ok(()));
+        let (grown, shrunk) = (check(4097).unwrap_err(), check(4095).unwrap_err());
+        assert_eq!((grown.code.as_str(), grown.class, &grown.remedy), (Code::DiskGrowing.word(), Class::Failed, &None));
+        assert!(
+            grown.message.contains("from 4096 to 4097 bytes") && grown.message.contains("automatically"),
+            "{grown}"
+        );
+        assert_eq!((shrunk.code.as_str(), shrunk.class), (DISK_RESIZED, Class::Refused));
+        assert!(shrunk.message.contains("4095") && shrunk.message.contains("4096"), "{shrunk}");
+        assert!(shrunk.remedy.unwrap().contains("old size"));
+    }
+
+    proptest! {
+        #[test]
+        fn another_size_is_told_with_both_and_only_a_smaller_disk_waits_for_somebody(
+            replica in 1000u64..1010,
+            disk in 1000u64..1010,
+        ) {
+            match check(&"vda".parse().unwrap(), replica, disk) {
+                Ok(()) => prop_assert_eq!(replica, disk),
+                Err(refusal) => {
+                    let told = [replica, disk].iter().all(|bytes| refusal.message.contains(&bytes.to_string()));
+                    prop_assert!(replica != disk && told, "{}", refusal);
+                    prop_assert_eq!(refusal.remedy.is_some(), disk < replica);
+                }
+            }
+        }
+    }
+}

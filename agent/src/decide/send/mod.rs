@@ -1,0 +1,12 @@
+//! The sending end: when to send, how fast, and what to do after a failure.
+
+pub mod application;
+pub mod cycle;
+pub mod disk_format;
+pub mod disk_size;
+pub mod flight;
+pub mod pacing;
+pub mod patience;
+pub mod resync;
+pub mod sender;
+pub mod window;

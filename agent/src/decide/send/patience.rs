@@ -1,0 +1,55 @@
+//! For how long an instant of a VM is held. Storage that is slower than expected gets longer after each expiry.
+
+use std::time::Duration;
+
+use landfall_proto::model::DiskSpec;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::standstill::hold_for;
+
+use crate::decide::operations::causes::span;
+
+/// The longest hold. Other jobs of the VM wait for it, and a dead agent's instant lasts so long.
+const HOLD_MOST: Duration = Duration::from_secs(3600);
+
+/// What one sender has learnt of the VM's storage.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Patience(Duration);
+
+impl Patience {
+    /// The hold for an instant of `disks`.
+    pub fn hold(self, disks: &[DiskSpec]) -> Duration {
+        hold_for(disks).max(self.0)
+    }
+
+    /// The cause of a reading that has failed after `took`: if its `hold` had ended, the failure only follows from that.
+    pub fn explain(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
+        // The service's clock began a moment before ours.
+        if took < hold - hold / 10 {
+            return failure;
+        }
+        self.0 = (hold * 2).min(HOLD_MOST);
+        let message = format!("its disks were not read within {}", span(hold.as_secs()));
+        Refusal::new(Class::Failed, "not_one_instant", message).remedy(match hold < HOLD_MOST {
+            true => format!("no action is needed: the next try gets {}", span(self.0.as_secs())),
+            false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_expiry_makes_the_next_hold_longer_and_names_the_time() {
+        let mut patience = Patience::default();
+        let closed = || Refusal::new(Class::Failed, "nbd", "the connection was closed");
+        let first = patience.hold(&[]);
+        assert_eq!(patience.explain(closed(), first, first / 2), closed());
+        assert_eq!(patience.hold(&[]), first);
+        assert_eq!(patience.explain(closed(), first, first).message, "its disks were not read within 5 s");
+        assert_eq!(patience.hold(&[]), first * 2);
+        patience.explain(closed(), HOLD_MOST, HOLD_MOST);
+        assert_eq!(patience.hold(&[]), HOLD_MOST);
+    }
+}

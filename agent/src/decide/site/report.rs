@@ -1,0 +1,179 @@
+//! The report of a site run: one HTML file without scripts, for an auditor.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use data_encoding::BASE64;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_proto::id::VmId;
+use landfall_proto::model::Goal;
+
+use super::run_view::{exact, noun};
+
+const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
+table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:top;padding:.3em .8em .3em 0;\
+border-bottom:1px solid #ccc;overflow-wrap:anywhere}th{white-space:nowrap;width:1%}h2,h3{break-after:avoid}\
+section,tr,footer{break-inside:avoid}img{display:block;max-width:100%;max-height:20em;margin-top:.6em;border:1px solid #888}\
+.verdict{font-size:1.2em;padding:.5em .8em;border:2px solid}.good{color:#17602b}.bad{color:#a3140c}\
+footer p{margin-top:3.5em;border-top:1px solid}@media print{body{margin:0;max-width:none;font-size:10.5pt}}";
+
+/// All that a report says.
+#[derive(Debug)]
+pub struct Report<'a> {
+    /// The run.
+    pub run: &'a RunStatus,
+    /// The setting `recovery_target`, in seconds.
+    pub target_seconds: Option<u64>,
+    /// A PNG file of each VM that has one.
+    pub screenshots: &'a BTreeMap<VmId, Vec<u8>>,
+    /// What `doctor` found after the run: names and messages.
+    pub findings: &'a [(String, String)],
+    /// What it found after the run before.
+    pub earlier: &'a [(String, String)],
+}
+
+/// Text as text: guests and other sites write some of it.
+fn text(text: impl Display) -> String {
+    text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+fn time(time: Utc) -> String {
+    format!("{:.19} UTC", time.to_string().replace('T', " "))
+}
+
+fn facts<'a>(rows: impl IntoIterator<Item = (&'a str, Option<String>)>) -> String {
+    let row = |(name, value): (&str, Option<String>)| Some(format!("<tr><th>{name}<td>{}\n", text(value?)));
+    format!("<table>\n{}</table>\n", rows.into_iter().filter_map(row).collect::<String>())
+}
+
+fn list(title: &str, items: impl IntoIterator<Item = String>) -> String {
+    let items: String = items.into_iter().map(|item| format!("<li>{}\n", text(item))).collect();
+    format!(
+        "<h2>{title}</h2>\n{}",
+        if items.is_empty() { "<p>None.</p>\n".to_owned() } else { format!("<ul>\n{items}</ul>\n") }
+    )
+}
+
+impl Report<'_> {
+    /// The file.
+    pub fn html(&self) -> String {
+        let run = self.run;
+        let title = text(format!("Landfall {} {}: {}", noun(run.goal), run.id.unwrap_or_default(), run.from));
+        let (taking_part, left_out): (Vec<_>, Vec<_>) =
+            run.vms.iter().partition(|vm| vm.step != landfall_proto::model::RunStep::LeftOut);
+        let left_out = left_out.iter().map(|vm| format!("{}: {}", vm.name, vm.words));
+        let finding = |(name, message): &(String, String)| format!("{name}: {message}");
+        let closed = self.earlier.iter().filter(|(name, _)| self.findings.iter().all(|(open, _)| open != name));
+        let rows =
+            taking_part.iter().map(|vm| format!("<tr><td>{}<td>{}<td>{}\n", vm.order, text(&vm.name), text(&vm.words)));
+        [
+            format!(
+                "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+                 content=\"width=device-width\">\n<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
+                 img-src data:; style-src 'unsafe-inline'\">\n<title>{title}</title>\n<style>{STYLE}</style>\n<h1>{title}</h1>\n"
+            ),
+            self.verdict(),
+            self.scenario(),
+            format!("<h2>Results</h2>\n<table>\n<tr><th>Order<th style=\"width:30%\">VM<th style=\"width:69%\">Result\n{}</table>\n", rows.collect::<String>()),
+            list("Left out", left_out.chain(run.unprotected.iter().map(|name| format!("{name}: has no replica")))),
+            format!("<h2>Each VM</h2>\n{}", taking_part.iter().map(|vm| self.of_vm(vm)).collect::<String>()),
+            list("Open findings", self.findings.iter().map(finding)),
+            list("Closed since the last report", closed.map(finding)),
+            list("Not tested", self.untested()),
+            "<footer><p>Name, date and signature</p></footer>\n</html>\n".to_owned(),
+        ]
+        .concat()
+    }
+
+    fn named(&self, result: RunResult) -> Option<String> {
+        let names: Vec<&str> =
+            self.run.vms.iter().filter(|vm| vm.result == result).map(|vm| vm.name.as_str()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    fn proves_nothing(&self) -> bool {
+        self.run.fault.as_ref().is_some_and(|fault| fault.code == super::run_view::NOTHING_PROVEN)
+    }
+
+    fn verdict(&self) -> String {
+        let (class, said) = match (self.run.state, self.named(RunResult::Failed), self.named(RunResult::Unproven)) {
+            (RunState::Succeeded, _, None) => ("good", "Passed: every VM that was started has booted.".to_owned()),
+            (RunState::Failed, None, Some(unproven)) if self.proves_nothing() => {
+                ("bad", format!("No VM has booted, so these are unproven: {unproven}."))
+            }
+            (RunState::Succeeded, _, Some(unproven)) => {
+                ("", format!("No VM has failed, but these are unproven: {unproven}."))
+            }
+            (RunState::Failed, Some(failed), _) if self.run.fault.is_none() => ("bad", format!("Failed: {failed}.")),
+            _ => ("bad", self.run.summary.clone()),
+        };
+        format!("<p class=\"verdict {class}\">{}</p>\n", text(said))
+    }
+
+    fn scenario(&self) -> String {
+        let RunStatus { from, to, .. } = self.run;
+        let scenario = match self.run.goal {
+            Goal::Drill => {
+                format!("{from} is assumed lost. Copies of its VMs start at {to}, on a network of their own.")
+            }
+            Goal::Failover => format!("{from} was lost. Its VMs started at {to} from their replicas."),
+            Goal::Move | Goal::Failback => format!("The VMs moved from {from} to {to} without loss."),
+        };
+        let against = |took: u64| match self.target_seconds {
+            target if self.run.state != RunState::Succeeded => {
+                let missed = target.map(|target| format!("; the target of {} for all is missed", exact(target)));
+                format!("{}, for the VMs that have not failed{}", exact(took), missed.unwrap_or_default())
+            }
+            Some(target) => format!(
+                "{}, {} the target of {}",
+                exact(took),
+                if took <= target { "within" } else { "above" },
+                exact(target)
+            ),
+            None => format!("{}; no recovery_target is set", exact(took)),
+        };
+        facts([
+            ("Scenario", Some(scenario)),
+            ("Points from before", self.run.before.map(time)),
+            ("Begun", Some(format!("{} by {}", time(self.run.begun_at), self.run.by))),
+            ("Ended", self.run.ended_at.map(time)),
+            ("Recovery time", self.run.recovery_seconds.map(against)),
+            ("Written by", Some(format!("Landfall {}", env!("CARGO_PKG_VERSION")))),
+        ])
+    }
+
+    fn of_vm(&self, vm: &RunVmStatus) -> String {
+        let read_back = match vm.verify_seconds {
+            Some(took) => format!("read back and whole, in {}", exact(took)),
+            None => "not read back by this run".to_owned(),
+        };
+        let age = vm.loss_seconds.map(|age| format!(", {} old", exact(age))).unwrap_or_default();
+        let table = facts([
+            ("Result", Some(vm.words.clone())),
+            ("Started", vm.started_at.zip(vm.node.as_ref()).map(|(at, node)| format!("{} on {node}", time(at)))),
+            ("Point", vm.point.map(|point| format!("{point}{age}; {read_back}"))),
+            ("Root", vm.root.map(|root| root.to_string())),
+            ("Note", vm.notes.first().cloned()),
+        ]);
+        let name = text(&vm.name);
+        let picture = self.screenshots.get(&vm.uuid).map_or_else(
+            || "<p>There is no picture of its screen.</p>".to_owned(),
+            |png| format!("<img alt=\"The screen of {name}\" src=\"data:image/png;base64,{}\">", BASE64.encode(png)),
+        );
+        format!("<section>\n<h3>{name}</h3>\n{table}{picture}\n</section>\n")
+    }
+
+    fn untested(&self) -> Vec<String> {
+        let of_drill = [
+            "The real networks: routers, firewalls, names and the users' way to the VMs.",
+            "Devices of the hosts, and disks that are excluded from replication.",
+            "The way back to the VMs' own site.",
+        ];
+        let mut untested = vec!["Whether the applications work: only a port or the guest agent was asked.".to_owned()];
+        untested.extend(of_drill.iter().filter(|_| self.run.goal == Goal::Drill).map(ToString::to_string));
+        untested
+            .extend(self.named(RunResult::Unproven).map(|names| format!("Whether these VMs have booted: {names}.")));
+        untested
+    }
+}

@@ -1,0 +1,300 @@
+//! A model of both halves of a run: silence, death and cancel at every step, in an order of events that a seed decides.
+//!
+//! No VM runs twice unless a person chose it, every run ends, and each command that is advised is accepted.
+
+use landfall_api::shapes::site::SiteAction;
+
+use super::world_tests::{MINUTE, Owner, VMS, World};
+use super::*;
+
+/// What befalls a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Blow {
+    Cut,
+    Death(usize),
+    Cancel(usize),
+    /// Another node becomes the owner.
+    NewOwner(usize),
+    /// The other site dies, and an operator fails over at once.
+    Failover(usize),
+    Stubborn,
+    Declined,
+    Broken,
+}
+
+const BLOWS: [Blow; 12] = {
+    use Blow::*;
+    [
+        Cut,
+        Death(0),
+        Death(1),
+        Cancel(0),
+        Cancel(1),
+        NewOwner(0),
+        NewOwner(1),
+        Failover(0),
+        Failover(1),
+        Stubborn,
+        Declined,
+        Broken,
+    ]
+};
+
+/// How a history begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Opening {
+    Move,
+    /// The site that the VMs leave never commits its half.
+    HalfMove,
+    Failover,
+    FailbackOfMove,
+    FailbackOfFailover,
+}
+
+/// No limit of a run is longer, also one after the other.
+const PATIENCE: u64 = 45 * MINUTE;
+
+/// What is wrong with a history: a kind, and the details.
+type Wrong = (String, String);
+
+#[derive(Clone)]
+struct History {
+    world: World,
+    seed: u64,
+    both_run: bool,
+    has_failed_over: bool,
+}
+
+impl History {
+    fn draw(&mut self, below: usize) -> usize {
+        self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.seed >> 33) as usize % below
+    }
+
+    fn require(&self, holds: bool, kind: &str) -> Result<(), Wrong> {
+        if holds {
+            return Ok(());
+        }
+        let phases = VMS.map(|vm| [0, 1].map(|at| self.world.state(at).vm(vm).phase()));
+        Err((kind.to_owned(), format!("{phases:?} after {}", self.world.story.join(", "))))
+    }
+
+    fn accepted(&self, what: &str, answer: Result<(), Refusal>) -> Result<(), Wrong> {
+        answer.or_else(|refusal| self.require(false, &format!("{what} is advised, and refused: {}", refusal.code)))
+    }
+
+    /// One of the things happens that can. Returns whether there was any.
+    fn step(&mut self) -> Result<bool, Wrong> {
+        let (first, choice) = (self.draw(10), self.draw(2));
+        let world = &mut self.world;
+        let has_moved = (first..first + 10).any(|event| match (event % 2, event % 10 / 2) {
+            (at, _) if world.troubles.is_dead[at] => false,
+            (at, 2) => world.owner_asks(at),
+            (at, 3) => world.owner_decides(at),
+            (at, 4) => world.owner_commits(at, choice),
+            (at, number) => world.node_acts(at, number),
+        });
+        for (number, vm) in VMS.into_iter().enumerate() {
+            let runs = self.world.guests.map(|site| site[number].runs);
+            let is_branch = |at| self.world.state(at).vm(vm).promotion.is_some_and(|one| one.order.is_none());
+            self.require(runs != [true; 2] || (self.has_failed_over && (0..2).any(is_branch)), "a VM runs twice")?;
+            let may_run = number == 0 || self.both_run || self.has_failed_over;
+            self.require(may_run || runs == [false; 2], "a VM that was off has started")?;
+        }
+        Ok(has_moved)
+    }
+
+    fn has_run(&self, at: usize) -> bool {
+        !self.world.troubles.is_dead[at] && self.world.state(at).site.active().next().is_some()
+    }
+
+    /// Lets `millis` pass, or less once nothing is under way.
+    fn live(&mut self, millis: u64) -> Result<(), Wrong> {
+        let (until, mut pause) = (self.world.now + millis, MINUTE / 8);
+        loop {
+            for count in 0.. {
+                self.require(count < 1000, "the agents never come to rest")?;
+                if !self.step()? {
+                    break;
+                }
+            }
+            if self.world.now >= until || !(0..2).any(|at| self.has_run(at)) {
+                return Ok(());
+            }
+            self.world.pass(pause.min(until - self.world.now));
+            pause = (2 * pause).min(3 * MINUTE);
+        }
+    }
+
+    fn open(opening: Opening, both_run: bool) -> Self {
+        let mut history = Self { world: World::new(both_run), seed: 1, both_run, has_failed_over: false };
+        match opening {
+            Opening::Move | Opening::FailbackOfMove => history.world.begin(0, Goal::Move).unwrap(),
+            Opening::HalfMove => drop(history.world.begin_arriving(0, Goal::Move).unwrap()),
+            Opening::Failover | Opening::FailbackOfFailover => history.strike(Blow::Failover(1)).unwrap(),
+        }
+        if matches!(opening, Opening::FailbackOfMove | Opening::FailbackOfFailover) {
+            history.live(PATIENCE).unwrap();
+            history.heal().unwrap();
+            history.world.story.clear();
+            history.world.begin(0, Goal::Failback).unwrap();
+        }
+        history
+    }
+
+    fn strike(&mut self, blow: Blow) -> Result<(), Wrong> {
+        let world = &mut self.world;
+        world.story.push(format!("{blow:?}!"));
+        match blow {
+            Blow::Cut => world.troubles.is_cut = true,
+            Blow::Death(at) => world.kill(at),
+            Blow::Cancel(at) | Blow::Failover(at) if world.troubles.is_dead[at] => {}
+            Blow::Cancel(at) => drop(world.cancel(at)),
+            Blow::NewOwner(at) => world.owners[at] = Owner::default(),
+            Blow::Failover(at) => {
+                if !world.troubles.is_cut {
+                    world.kill(1 - at);
+                }
+                self.has_failed_over |= world.fail_over(at).is_ok();
+            }
+            Blow::Stubborn => world.troubles.is_stubborn = true,
+            Blow::Declined => world.troubles.is_declined = true,
+            Blow::Broken => world.troubles.is_broken = true,
+        }
+        self.check_refusals()
+    }
+
+    /// A command that meets a run names `site cancel` only if that takes the run back.
+    fn check_refusals(&self) -> Result<(), Wrong> {
+        for at in (0..2).filter(|at| self.has_run(*at)) {
+            let refusal =
+                self.world.state(at).refuse_run(self.world.state(1 - at).cap().unwrap(), Goal::Drill).unwrap_err();
+            let answer = self.world.clone().cancel(at);
+            // The other site may have released the VMs a moment ago.
+            let is_known_here =
+                self.world.state(at).site.active().any(|(_, run)| self.world.state(at).refuse_released(run).is_err());
+            if refusal.remedy.is_some_and(|remedy| remedy.contains("site cancel")) && is_known_here {
+                self.accepted("`site cancel`", answer)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The troubles have lasted. A run may still wait for them to end, but only if it harms nothing and can be ended.
+    fn check_lasting(&mut self) -> Result<(), Wrong> {
+        for at in (0..2).filter(|at| !self.world.troubles.is_dead[*at]) {
+            let mut other = self.clone();
+            if self.world.due_for_site(at) == Some(SiteAction::Failover) {
+                let answer = other.world.fail_over(at);
+                other.accepted("`site failover`", answer)?;
+                other.has_failed_over = true;
+            } else if let Some((_, run)) = self.world.state(at).site.active().next() {
+                let holds = !run.arrives && run.taking_part().any(|row| row.progress.step >= RunStep::Stopping);
+                self.require(!holds, "a run keeps VMs off for ever")?;
+                let answer = other.world.cancel(at);
+                other.accepted("`site cancel` of a run that waits", answer)?;
+            }
+            other.live(PATIENCE)?;
+            other.require(!other.has_run(at), "a run never ends while the troubles last")?;
+        }
+        Ok(())
+    }
+
+    fn heal(&mut self) -> Result<(), Wrong> {
+        self.world.story.push("healed".to_owned());
+        let was_dead = std::mem::take(&mut self.world.troubles).is_dead;
+        // A host starts its VMs before its site has an owner again. The first step may only claim the sender's role.
+        for at in (0..2).filter(|at| was_dead[*at]) {
+            for number in [0, 1, 0, 1] {
+                self.world.node_acts(at, number);
+            }
+        }
+        self.live(PATIENCE)?;
+        self.require(!(0..2).any(|at| self.has_run(at)), "a run never ends")
+    }
+
+    /// Follows `site status`, and else `failover status`, until every VM is protected.
+    fn follow_advice(&mut self) -> Result<(), Wrong> {
+        for _ in 0..12 {
+            let first = self.draw(2);
+            let answer = match [first, 1 - first]
+                .into_iter()
+                .find(|at| self.world.due_for_site(*at) == Some(SiteAction::Failback))
+            {
+                Some(at) => Some(("`site failback`", self.world.begin(at, Goal::Failback))),
+                None => {
+                    (0..4).find_map(|one| self.world.follow_vm(one % 2, VMS[one / 2])).map(|is| ("a VM's step", is))
+                }
+            };
+            let Some((what, answer)) = answer else { break };
+            self.accepted(what, answer)?;
+            self.heal()?;
+        }
+        self.require(VMS.into_iter().all(|vm| self.world.is_protected(vm)), "the advice does not protect every VM")?;
+        let runs = |number: usize| self.world.guests.iter().any(|site| site[number].runs);
+        self.require(self.has_failed_over || (runs(0) && runs(1) == self.both_run), "a VM runs nowhere")
+    }
+
+    /// `blow` strikes now, and in every other history a second one some steps later.
+    fn suffer(mut self, blow: Blow) -> Result<(), Wrong> {
+        self.strike(blow)?;
+        if self.draw(2) == 0 {
+            for _ in 0..self.draw(25) {
+                if !self.step()? {
+                    self.world.pass(MINUTE / 2);
+                }
+            }
+            let second = BLOWS[self.draw(BLOWS.len())];
+            self.strike(second)?;
+        }
+        let lasts = [MINUTE / 4, 3 * MINUTE, PATIENCE][self.draw(3)];
+        self.live(lasts)?;
+        if lasts == PATIENCE {
+            self.check_lasting()?;
+        }
+        self.heal()?;
+        self.follow_advice()
+    }
+}
+
+/// Strikes each blow at each step of the run, and requires that nothing is wrong.
+fn explore(opening: Opening) {
+    let rounds = if std::env::var_os("LANDFALL_LONG").is_some() { 40 } else { 1 };
+    let (mut wrong, mut count) = (BTreeMap::<String, String>::new(), 0);
+    for round in 0..rounds {
+        let mut calm =
+            History { seed: round, ..History::open(opening, (round % 2 == 0) != (opening == Opening::FailbackOfMove)) };
+        while (0..2).any(|at| calm.has_run(at)) {
+            for blow in BLOWS {
+                count += 1;
+                if let Err((kind, details)) = (History { seed: count, ..calm.clone() }).suffer(blow) {
+                    let known = wrong.entry(kind).or_insert_with(|| details.clone());
+                    *known = std::cmp::min_by_key(known.clone(), details, String::len);
+                }
+            }
+            if !calm.step().unwrap() {
+                calm.world.pass(MINUTE / 2);
+            }
+        }
+        let ended = |at: usize| calm.world.state(at).site.runs.values().last().is_none_or(|run| !run.has_failed());
+        assert_eq!(ended(0) && ended(1), opening != Opening::HalfMove, "{:?}", calm.world.story);
+    }
+    assert!(wrong.is_empty() && count >= 50, "in {count} histories: {wrong:#?}");
+}
+
+#[test]
+fn a_move_survives_every_blow_at_every_step() {
+    explore(Opening::Move);
+    explore(Opening::HalfMove);
+}
+
+#[test]
+fn a_failover_survives_every_blow_at_every_step() {
+    explore(Opening::Failover);
+}
+
+#[test]
+fn a_failback_survives_every_blow_at_every_step() {
+    explore(Opening::FailbackOfMove);
+    explore(Opening::FailbackOfFailover);
+}

@@ -1,0 +1,347 @@
+//! The state and health of a VM's replication, from the committed state and the reports of its two ends.
+//!
+//! States and the meaning of Normal, Warning and Critical are Hyper-V's (its replication page, 3.1 and 3.2): Critical
+//! if the primary cannot send, must resynchronize, or the replica is paused; Warning if the newest point is late or
+//! incomplete, more than a fifth of the cycles were missed or the average latency is high in the monitoring window, or
+//! the primary is paused. What was counted in the window outlives its cause until the window ends or statistics are
+//! reset.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::time::Duration;
+
+use landfall_proto::id::{MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::message::control::{HolderFigures, Point, PointState, RunFigures, SenderFigures};
+use landfall_proto::model::{Primary, Replica};
+use landfall_proto::{Class, Code, Refusal};
+
+use super::health_rules as rules;
+pub use super::reason::Verdict;
+use super::reason::{REPLICA_FAULT, Reasons};
+use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_api::shapes::words::{Activity, Step};
+
+/// The code of a sender's fault if the other node does not answer, or the connection broke.
+const CONNECTION_LOST: &str = "connection_lost";
+
+/// The code of a sender's fault while the other site makes a replica of the VM's old disks, as in every reversal.
+pub const RETURNING: &str = "returning";
+
+/// The same while that fails.
+const REVERSAL_FAILING: &str = "reversal_failing";
+
+/// The codes of faults of a VM that lie in its folder, and not in who uses it now.
+const BROKEN: [&str; 3] = ["invalid_file", "duplicate_vm", "image_unusable"];
+
+/// The code of a replica whose node does not answer.
+pub const HOLDER_SILENT: &str = "holder_silent";
+/// The same of a primary.
+pub const SENDER_SILENT: &str = "sender_silent";
+/// The code of a primary that no node has.
+pub const NO_SENDER: &str = "no_sender";
+/// The code of a VM whose newest point is too old.
+pub const POINT_LATE: &str = "point_late";
+
+fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
+    if let Some(age) = rules::late(point.taken_at, interval, now) {
+        let command = reasons.vm("show");
+        reasons.warning(POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
+        reasons.mended_by(Some("`landfall doctor` at the VM's own site finds what holds the points up".to_owned()));
+    }
+}
+
+/// What the sender has counted in the monitoring window.
+fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
+    if let Some((missed, due)) = rules::missed(&sender.statistics) {
+        let command = reasons.vm("reset-statistics");
+        reasons.warning("cycles_missed", format!("{missed} of {due} cycles were missed in this window"), command);
+    }
+    if let Some(average) = rules::slow(&sender.statistics, interval) {
+        let message = format!("a change set takes {} s on average in this window", average.as_secs());
+        reasons.warning("latency_high", message, "landfall settings show");
+    }
+    if let Some(ahead) = sender.clock_skew_ms.and_then(rules::skewed) {
+        reasons.skewed("the other site's", ahead);
+    }
+    if let Some(still) = rules::stood_still(sender) {
+        let command = reasons.vm("show");
+        let seconds = still.as_millis() / 100;
+        let message =
+            format!("the VM stood still for {}.{} s while its last changes were captured", seconds / 10, seconds % 10);
+        reasons.warning("stood_still", message, command);
+        let remedy = "put its images on a file system with reflinks (XFS, btrfs): they are then cloned in a moment";
+        reasons.mended_by(Some(remedy.to_owned()));
+    }
+}
+
+/// What the points lack although they are made.
+fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
+    if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
+        let message = format!("a new disk is not in the recovery points: {}", fault.message);
+        reasons.warning("disk_left_out", message, reasons.vm("show"));
+        let first = format!("; a new `vm enable` needs `{}` first", reasons.vm("disable"));
+        reasons.mended_by(Some(
+            fault.remedy.clone().unwrap_or_else(|| "mend the disk, or exclude it".to_owned()) + &first,
+        ));
+    }
+    if let Some(why) = &sender.reading.0.application_overdue {
+        let message = format!("the last two application-consistent points are missing: {why}");
+        reasons.warning("no_application_point", message, reasons.vm("show"));
+        let remedy =
+            "run qemu-guest-agent in the guest, with a channel org.qemu.guest_agent.0; `virsh domtime VM` tries it";
+        reasons.mended_by(Some(remedy.to_owned()));
+    }
+}
+
+/// Why the sender cannot send, and the VM's resulting state; `None` if the fault clears in a moment. `receiver` is the
+/// receiving node with its data address, if both are known.
+fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
+    let state = match Code::of(fault) {
+        code if code == Some(Code::DiskGrowing) || fault.code == RETURNING => {
+            reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
+            reasons.mended_by(fault.remedy.clone());
+            return None;
+        }
+        Some(Code::PausedAtReplica) => {
+            // The command that resumes it runs at the other cluster, so it is not offered for pasting here.
+            let remedy = format!("to continue, run `{}` there", reasons.vm("resume"));
+            reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
+            reasons.mended_by(Some(remedy));
+            ReplicationState::Suspended
+        }
+        Some(Code::ResyncRequired) => {
+            let command = reasons.vm("resync");
+            reasons.critical(&fault.code, fault.message.clone(), command);
+            ReplicationState::WaitingToResynchronize
+        }
+        _ if fault.code == REVERSAL_FAILING => {
+            reasons.critical(REVERSAL_FAILING, fault.message.clone(), reasons.vm("show"));
+            reasons.mended_by(fault.remedy.clone());
+            ReplicationState::Error
+        }
+        _ if fault.code == CONNECTION_LOST => {
+            reasons.critical("cannot_send", fault.message.clone(), "landfall doctor");
+            reasons.mended_by(receiver.map(way_to).or_else(|| fault.remedy.clone()));
+            ReplicationState::Error
+        }
+        _ => {
+            let command = match (fault.class, &fault.remedy) {
+                (Class::Unreachable, _) => "landfall doctor".to_owned(),
+                (_, Some(_)) => reasons.vm("show"),
+                (_, None) => "landfall event tail --no-follow".to_owned(),
+            };
+            reasons.critical("cannot_send", fault.message.clone(), command);
+            reasons.mended_by(fault.remedy.clone());
+            ReplicationState::Error
+        }
+    };
+    Some(state)
+}
+
+/// The remedy for a sender that cannot reach a data port.
+fn way_to(receiver: &str) -> String {
+    format!(
+        "start {receiver} if it is down; otherwise allow UDP to this address, its data port, through the firewalls of \
+         both sites; `landfall doctor` tries every way between the nodes"
+    )
+}
+
+/// The verdict on a VM that is not replicated: a broken one is reported before anybody needs it.
+pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
+    let mut reasons = Reasons::of(vm);
+    if let Some(fault) = fault {
+        let command = if fault.remedy.is_some() { reasons.vm("show") } else { "landfall doctor".to_owned() };
+        match BROKEN.contains(&fault.code.as_str()) {
+            true => reasons.warning(&fault.code, fault.message.clone(), command),
+            false => reasons.note(&fault.code, fault.message.clone(), command),
+        }
+        reasons.mended_by(fault.remedy.clone());
+    }
+    Verdict { health: Health::NotApplicable, ..reasons.verdict(ReplicationState::Disabled) }
+}
+
+/// Why the old disks of a VM do not become a replica, for both sites. `run` is what their node does.
+pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
+    // The VM was just stopped, and the step is repeated.
+    let fault = run
+        .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
+        .fault
+        .as_ref()
+        .filter(|fault| fault.code != "still_running")?;
+    let message =
+        format!("the reversal fails at the site that the VM has left, so it has no replica: {}", fault.message);
+    let remedy = fault.remedy.as_deref().unwrap_or("remove the cause there; the step is repeated automatically");
+    // Of this class, so that the sender keeps trying.
+    Some(Refusal::new(Class::Unreachable, REVERSAL_FAILING, message).remedy(remedy))
+}
+
+/// The verdict at the primary's side. `sender` is `None` if the sending node does not answer; `name` knows the members,
+/// and `receiver` is the node that receives the replica with its data address, if both are known.
+pub fn of_primary<N: Display>(
+    primary: &Primary,
+    sender: Option<&SenderFigures>,
+    receiver: Option<&str>,
+    name: impl Fn(MemberId) -> N,
+    now: UnixMillis,
+) -> Verdict {
+    let mut reasons = Reasons::of(primary.vm.id);
+    if let Some(stop) = &primary.stopped {
+        reasons.stopped(stop, "landfall peer list".to_owned());
+        return reasons.verdict(ReplicationState::Stopped);
+    }
+    if !primary.rivals.is_empty() {
+        let command = reasons.vm("show");
+        let on: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
+        let on: Vec<String> = on.into_iter().map(|member| name(member).to_string()).collect();
+        let on = on.join(" and ");
+        let message = format!("the VM is on more than one node, {on}: nothing is sent until only one of them has it");
+        reasons.critical("on_several_nodes", message, command);
+        reasons.mended_by(Some("remove the VM from all but one of these nodes".to_owned()));
+        return reasons.verdict(ReplicationState::Error);
+    }
+    if primary.sender.is_none() {
+        reasons.critical(NO_SENDER, "no node of this cluster has the VM", "landfall node list");
+        return reasons.verdict(ReplicationState::Error);
+    }
+    if primary.paused.is_some() {
+        let command = reasons.vm("resume");
+        reasons.warning("paused", "it is paused at the primary: nothing is sent", command);
+    }
+    let Some(sender) = sender else {
+        reasons.critical(SENDER_SILENT, "the node that sends it does not answer", "landfall node list");
+        return reasons.verdict(ReplicationState::Error);
+    };
+    let interval = sender
+        .testing_interval_ms
+        .map_or_else(|| Duration::from_secs(u32::from(primary.frequency).into()), Duration::from_millis);
+    let starts_at = primary.starts_at.filter(|at| *at > now);
+    match &sender.acknowledged {
+        Some(point) => newest(&mut reasons, point, interval, now),
+        None => reasons.incomplete(starts_at),
+    }
+    if sender.unconfirmed.is_some() {
+        let message = "the newest recovery point is not confirmed: the node that received it has no quorum";
+        reasons.warning("point_unconfirmed", message, "landfall cluster status");
+    }
+    window(&mut reasons, sender, interval);
+    reading(&mut reasons, sender);
+    if primary.paused.is_some() {
+        return reasons.verdict(ReplicationState::Suspended);
+    }
+    if let Some(state) = sender.fault.as_ref().and_then(|refusal| fault(&mut reasons, refusal, receiver)) {
+        return reasons.verdict(state);
+    }
+    let state = match (&sender.acknowledged, Activity::of(&sender.activity)) {
+        (_, Some(Activity::Comparing)) => ReplicationState::Resynchronizing,
+        (None, Some(Activity::Placing | Activity::Scheduled | Activity::Queued)) => {
+            ReplicationState::ReadyForInitialReplication
+        }
+        (None, _) => ReplicationState::InitialReplication,
+        (Some(_), _) => ReplicationState::Replicating,
+    };
+    reasons.verdict(state)
+}
+
+/// A replica that has fewer copies than are wanted and could be had.
+fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
+    let present = replica.in_sync.len();
+    if !replica.acknowledged || replica.seeding.is_some() || present >= possible {
+        return;
+    }
+    let doing = if replica.joiner.is_some() { "another node is copying it" } else { "no other node copies it yet" };
+    let message = format!("{present} of {possible} copies are complete: {doing}");
+    reasons.warning("copies_missing", message, "landfall node list");
+}
+
+/// What the nodes of a replica say of it.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaReports {
+    /// The node that receives it; `None` if that does not answer.
+    pub holder: Option<HolderFigures>,
+    /// Every other node of the in-sync set that answers.
+    pub copies: Vec<(NodeName, HolderFigures)>,
+    /// How many copies are wanted, but no more than there are nodes that could have one.
+    pub possible: usize,
+}
+
+/// What the other copies say is wrong with them. It is as bad as at the holder: either of them may be what is left.
+fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderFigures)]) {
+    for (node, figures) in copies {
+        if let Some(damage) = &figures.damage {
+            let command = format!("landfall point verify {vm}");
+            reasons.critical("copy_damaged", format!("the copy on {node}: {damage}"), command);
+        }
+        if let Some(fault) = &figures.fault {
+            let message = format!("the copy on {node}: {fault}");
+            reasons.warning("copy_fault", message, "landfall event tail --no-follow");
+        }
+    }
+}
+
+/// The verdict at the replica's side.
+pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
+    let holder = reports.holder.as_ref();
+    let mut reasons = Reasons::of(replica.vm.id);
+    if let Some(stop) = &replica.stopped {
+        let (primary, storage, group) = (&replica.primary, &replica.storage, &replica.trust_group);
+        let command = format!("landfall authorization add {primary} --storage {storage} --trust-group {group}");
+        reasons.stopped(stop, command);
+        return reasons.verdict(ReplicationState::Stopped);
+    }
+    if replica.paused.is_some() {
+        let command = reasons.vm("resume");
+        let message = "it is paused at the replica: no data is accepted from its primary";
+        reasons.critical(Code::PausedAtReplica.word(), message, command);
+    }
+    match holder {
+        None => {
+            let message = "the node that receives it does not answer";
+            reasons.critical(HOLDER_SILENT, message, "landfall node list");
+        }
+        Some(holder) => {
+            if let Some(fault) = &holder.fault {
+                reasons.critical(REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
+            }
+            if let Some(damage) = &holder.damage {
+                let there = format!("to compare both sides, run `{}` at {}", reasons.vm("resync"), replica.primary);
+                reasons.critical(
+                    "point_damaged",
+                    format!("{damage}; {there}"),
+                    format!("landfall point list {}", replica.vm.id),
+                );
+            }
+            let listed = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
+            match listed {
+                Some(point) => {
+                    newest(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
+                    if let Some(ahead) = rules::taken_ahead(point.taken_at, now) {
+                        reasons.skewed("the sender's", ahead);
+                    }
+                }
+                None => reasons.incomplete(None),
+            }
+        }
+    }
+    add_copy_faults(&mut reasons, replica.vm.id, &reports.copies);
+    copies(&mut reasons, replica, reports.possible);
+    let state = if replica.seeding.is_some() {
+        let message = "no node with the acknowledged recovery points answers: another node is being filled";
+        reasons.warning("seeding", message, "landfall node list");
+        ReplicationState::Seeding
+    } else if replica.handover.is_some() {
+        ReplicationState::Moving
+    } else if replica.paused.is_some() {
+        ReplicationState::Suspended
+    } else if holder.is_none() {
+        ReplicationState::Error
+    } else if replica.acknowledged {
+        ReplicationState::Replicating
+    } else {
+        ReplicationState::InitialReplication
+    };
+    reasons.verdict(state)
+}
+
+#[cfg(test)]
+#[path = "health_tests.rs"]
+mod tests;

@@ -1,0 +1,10 @@
+//! One VM as people see it: its health, and what comes next.
+
+pub mod health;
+pub mod health_rules;
+pub mod next_step;
+pub mod reason;
+#[cfg(test)]
+pub(super) mod two_sites_tests;
+pub mod verb;
+pub mod view;

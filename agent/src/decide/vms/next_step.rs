@@ -1,0 +1,337 @@
+//! What comes next for a VM, and at which site: the only place that decides it. docs/failover-one-vm.md has the same order.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::next::{Action, Need, NextStep};
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
+use landfall_proto::model::{DepartureState, PromotionState, Side};
+use landfall_proto::{Code, Refusal};
+use landfall_store::State;
+use landfall_store::state::{Phase, VmRecord};
+
+/// What nodes report about one VM.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// Whether it may be down where it runs: its node or site is silent, or its points are late.
+    pub may_be_down: bool,
+    /// Whether the other site is silent.
+    pub peer_silent: bool,
+    /// What the node does that has a part in its failover.
+    pub step: Option<Step>,
+    /// At the primary: whether the sender is at work, and none of its points is acknowledged yet.
+    pub is_copying: bool,
+    /// At the replica, after a reversal: when the VM left, if the disks of that time are all that is here.
+    pub old_disks: Option<UnixMillis>,
+    /// After a failover: what the other site says to a reversal.
+    pub way_back: WayBack,
+    /// After a failover: how much of its point is read back, as long as that goes on.
+    pub verified_percent: Option<u8>,
+}
+
+/// What the site that a VM has left says to a reversal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum WayBack {
+    /// Nothing.
+    #[default]
+    Silent,
+    /// It would keep the replica.
+    Open,
+    /// Its old copy of the VM runs, or may.
+    OldCopyRuns,
+    /// It refuses.
+    Blocked(Refusal),
+}
+
+impl WayBack {
+    /// By the blockers that this site has named.
+    pub fn of(blockers: Vec<Refusal>) -> Self {
+        let runs = |one: &Refusal| matches!(one.code.as_str(), "primary_runs" | "primary_unknown");
+        // A VM that runs twice is more urgent than a missing permission.
+        let can_wait = |one| matches!(Code::of(one), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
+        if blockers.iter().any(runs) && blockers.iter().all(|one| runs(one) || can_wait(one)) {
+            return Self::OldCopyRuns;
+        }
+        blockers.into_iter().find(|one| !runs(one)).map_or(Self::Open, Self::Blocked)
+    }
+
+    /// Whether the next step of `vm` depends on it.
+    pub fn matters(vm: &VmRecord<'_>) -> bool {
+        match vm.phase() {
+            Phase::FailedOver { branch, state: PromotionState::Running } => !branch,
+            Phase::FailedOver { state, .. } => !state.is_over(),
+            _ => false,
+        }
+    }
+}
+
+/// What comes next; `None` if nothing can be done now.
+pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
+    let Some(peer) = vm.peer() else {
+        let sentence = "`landfall vm enable` gives it a replica at another site".to_owned();
+        return Some(optional(Action::Enable, sentence));
+    };
+    let advice = Advice { state, vm, seen, peer };
+    let mut next = match vm.phase() {
+        Phase::RightUnknown => advice.right_unknown(),
+        Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
+        Phase::Leaving(departure) => advice.leaving(departure),
+        Phase::FailedOver { branch, state } => advice.failed_over(branch, state),
+        Phase::Returning if state.rewinds_to(vm.id).is_some() => {
+            waiting("its disks become a recovery point; then it starts from the older one".to_owned())
+        }
+        // A failover from an older point was cancelled, and the other site has only a replica.
+        Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.bring_up(Side::Here),
+        Phase::Returning => waiting(format!("its old disks here become a replica; then {peer} sends what differs")),
+        Phase::Sending => advice.sending()?,
+        Phase::Receiving => advice.receiving()?,
+        Phase::Detached | Phase::Unprotected => return None,
+    };
+    // A test can run beside every phase.
+    next.alternatives.extend(vm.test.map(|_| Action::StopTest).filter(|stop| next.action != Some(*stop)));
+    Some(next)
+}
+
+/// The command line of an action, as it can be pasted.
+pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
+    let (verb, flags) = match action {
+        Action::Test => ("test", " --wait"),
+        Action::StopTest => ("test", " --stop"),
+        Action::Planned => ("planned", " --wait"),
+        Action::Unplanned => ("unplanned", " --wait"),
+        Action::Complete => ("complete", ""),
+        Action::Cancel => ("cancel", " --wait"),
+        Action::Reverse => ("reverse", " --wait"),
+        Action::KeepHere => ("resolve", " --keep here --wait"),
+        Action::KeepThere => ("resolve", " --keep there --wait"),
+        Action::Enable | Action::Other => ("status", ""),
+    };
+    format!("landfall failover {verb} {}{flags}", word(state, vm))
+}
+
+/// The VM in a command: its name if that is one plain word of a shell and no other VM's.
+fn word(state: &State, vm: &VmRecord<'_>) -> String {
+    let all = || state.replicas.values().map(|one| &one.vm).chain(state.primaries.values().map(|one| &one.vm));
+    let is_plain = |name: &&str| {
+        !name.starts_with('-')
+            && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
+            && all().all(|other| other.id == vm.id || other.name.as_str() != *name)
+    };
+    vm.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| vm.id.to_string(), str::to_owned)
+}
+
+fn waiting(sentence: String) -> NextStep {
+    NextStep { need: Need::Waiting, sentence, site: Side::Here, action: None, alternatives: Vec::new() }
+}
+
+fn due(site: Side, action: Option<Action>, sentence: String) -> NextStep {
+    NextStep { need: Need::Due, site, action, ..waiting(sentence) }
+}
+
+fn optional(action: Action, sentence: String) -> NextStep {
+    NextStep { need: Need::Optional, action: Some(action), ..waiting(sentence) }
+}
+
+fn or(step: NextStep, alternatives: impl IntoIterator<Item = Action>) -> NextStep {
+    NextStep { alternatives: alternatives.into_iter().collect(), ..step }
+}
+
+/// The next step of a replicated VM, one method for each phase.
+struct Advice<'a> {
+    state: &'a State,
+    vm: &'a VmRecord<'a>,
+    seen: &'a Observed,
+    peer: &'a Fqdn,
+}
+
+impl Advice<'_> {
+    fn command(&self, action: Action) -> String {
+        format!("`{}`", command(self.state, self.vm, action))
+    }
+
+    fn site(&self, site: Side) -> String {
+        match (site, self.state.cap()) {
+            (Side::Here, Some(cap)) => format!("this site ({cap})"),
+            (Side::Here, None) => "this site".to_owned(),
+            (Side::There, _) => format!("the other site ({})", self.peer),
+        }
+    }
+
+    /// A step that is due: "`what` at the site: the command".
+    fn give(&self, site: Side, action: Action, what: &str) -> NextStep {
+        due(site, Some(action), format!("{what} at {}: {}", self.site(site), self.command(action)))
+    }
+
+    fn bring_up(&self, site: Side) -> NextStep {
+        let (at, command) = (self.site(site), self.command(Action::Unplanned));
+        let sentence = match self.state.gone_since(self.vm.id) {
+            Some(_) => {
+                let own = self.site(if site == Side::Here { Side::There } else { Side::Here });
+                let disable = format!("`landfall vm disable {}`", word(self.state, self.vm));
+                format!("if it was deleted on purpose, run {disable} at {own}; if not, bring it up at {at}: {command}")
+            }
+            None => format!("if the VM is down, bring it up on any node of {at}: {command}"),
+        };
+        due(site, Some(Action::Unplanned), sentence)
+    }
+
+    /// Neither choice is the default: the wrong one runs the VM twice, or nowhere.
+    fn right_unknown(&self) -> NextStep {
+        let choices: &[Action] = match self.vm.rival {
+            Some(rival) if rival.keep.is_some() => &[],
+            _ if self.vm.primary.is_some() || self.vm.is_failed_over() => &[Action::KeepHere, Action::KeepThere],
+            _ => &[Action::KeepThere],
+        };
+        let mut sentence = format!("{} has yet to say which site may run it", self.peer);
+        if !choices.is_empty() {
+            let commands: Vec<String> = choices.iter().map(|choice| self.command(*choice)).collect();
+            sentence += &format!("; if that site cannot, decide at this one: {}", commands.join(" or "));
+        }
+        or(waiting(sentence), choices.iter().copied())
+    }
+
+    fn branched(&self, keep: Option<Side>, yielded: bool) -> NextStep {
+        let peer = self.peer;
+        match (self.vm.departure.map(|departure| departure.state), keep) {
+            // It would block the reversal, and can never end.
+            (Some(DepartureState::Preparing | DepartureState::Released(_)), _) => {
+                self.give(Side::Here, Action::Cancel, "take its planned failover back")
+            }
+            (Some(DepartureState::Recalling(_)), _) => waiting("its planned failover is being taken back".to_owned()),
+            (_, None) => {
+                let (there, here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
+                let sentence = format!(
+                    "to keep what the VM has written at {peer} since the failover: {there}; to keep this site's old \
+                     copy instead: {here}"
+                );
+                or(due(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
+            }
+            (_, Some(Side::Here)) => waiting(format!("{peer} is setting its branch aside")),
+            (_, Some(Side::There)) if !yielded => waiting("the old copy at this site is shutting down".to_owned()),
+            // Only the other site knows whether its failover is complete.
+            (_, Some(Side::There)) => self.permission().unwrap_or_else(|| {
+                let (at, status) = (self.site(Side::There), self.command(Action::Other));
+                due(Side::There, None, format!("protect it again at {at}, where {status} names the command"))
+            }),
+        }
+    }
+
+    /// What this site lacks to keep the replica of a VM that has left.
+    fn permission(&self) -> Option<NextStep> {
+        Some(blocked(Side::Here, &self.state.permit(self.peer).err()?))
+    }
+
+    fn leaving(&self, departure: DepartureState) -> NextStep {
+        let peer = self.peer;
+        let step = match departure {
+            DepartureState::Preparing if self.seen.may_be_down => self.bring_up(Side::There),
+            DepartureState::Preparing if self.seen.step == Some(Step::Sending) => {
+                waiting(format!("its last changes are being sent to {peer}"))
+            }
+            DepartureState::Preparing => waiting("the guest is shutting down".to_owned()),
+            DepartureState::Released(_) => waiting(format!("{peer} has yet to take it over")),
+            DepartureState::Recalling(_) => return waiting(format!("{peer} has yet to give it back")),
+            DepartureState::Departed(_) => {
+                return self
+                    .permission()
+                    .unwrap_or_else(|| self.give(Side::There, Action::Reverse, "protect it again"));
+            }
+        };
+        or(step, [Action::Cancel])
+    }
+
+    fn failed_over(&self, branch: bool, state: PromotionState) -> NextStep {
+        match state {
+            PromotionState::Running if self.seen.step.is_some_and(Step::is_starting) => {
+                or(waiting("it is being started at this site".to_owned()), [Action::Cancel])
+            }
+            PromotionState::Running if branch => {
+                let what = "once you have seen that it works, make that final";
+                or(self.give(Side::Here, Action::Complete, what), [Action::Cancel])
+            }
+            PromotionState::Running => or(self.way_back(state), [Action::Cancel]),
+            PromotionState::Completed | PromotionState::Reversing => self.way_back(state),
+            PromotionState::Withdrawing => waiting("it is being stopped, and what it wrote here set aside".to_owned()),
+            PromotionState::Abandoning => waiting("it is being stopped, and what it wrote here set aside".to_owned()),
+        }
+    }
+
+    fn way_back(&self, state: PromotionState) -> NextStep {
+        let (peer, is_reversing) = (self.peer, state == PromotionState::Reversing);
+        match &self.seen.way_back {
+            WayBack::Open if is_reversing => waiting(match self.seen.verified_percent {
+                Some(percent) => format!("the point that it runs from is read back first: {percent} %"),
+                None => format!("{peer} has yet to make its replica"),
+            }),
+            WayBack::Open => self.give(Side::Here, Action::Reverse, "protect it again"),
+            WayBack::OldCopyRuns => {
+                let what = format!("its old copy at {peer} may still run; keep the VM");
+                or(self.give(Side::Here, Action::KeepHere, &what), (!is_reversing).then_some(Action::KeepThere))
+            }
+            WayBack::Blocked(refusal) => blocked(Side::There, refusal),
+            WayBack::Silent => {
+                let mut sentence =
+                    format!("{peer} does not answer; once it is back, `landfall status` names the next step");
+                if state == PromotionState::Completed {
+                    let vm = word(self.state, self.vm);
+                    sentence += &format!("; if it is gone for good: `landfall vm disable {vm}`");
+                }
+                waiting(sentence)
+            }
+        }
+    }
+
+    fn sending(&self) -> Option<NextStep> {
+        let peer = self.peer;
+        // Until a node has sent it, the other site has nothing to start, or only old disks.
+        let is_unsent = self.vm.primary.is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
+        if self.seen.may_be_down && !is_unsent {
+            return Some(self.bring_up(Side::There));
+        }
+        if self.seen.is_copying || is_unsent {
+            let what = if self.vm.lineage.is_some() { "what differs" } else { "its first copy" };
+            return Some(waiting(format!("it is protected once {what} has arrived at {peer}")));
+        }
+        let sentence = match self.state.home_of(self.vm.id) == Some(peer) {
+            true => format!("when a restart suits you, bring it home to {peer}: {}", self.command(Action::Planned)),
+            false => format!("a planned failover moves it to {peer} without loss"),
+        };
+        self.vm.is_sent().then(|| optional(Action::Planned, sentence))
+    }
+
+    fn receiving(&self) -> Option<NextStep> {
+        // An unplanned failover from these disks would lose all that the VM has written since it left.
+        if let Some(left) = self.seen.old_disks {
+            let (peer, left) = (self.peer, Utc(left));
+            return Some(match self.seen.peer_silent {
+                true => {
+                    due(Side::There, None, format!("bring {peer} back: only it has what the VM wrote after {left}"))
+                }
+                false => waiting(format!("it is protected once {peer} has sent what the VM wrote after {left}")),
+            });
+        }
+        let unplanned = self.vm.is_startable().then_some(Action::Unplanned);
+        if self.seen.may_be_down && unplanned.is_some() {
+            return Some(or(self.bring_up(Side::Here), self.vm.test.is_none().then_some(Action::Test)));
+        }
+        let step = match self.vm.test {
+            Some(_) => {
+                let stop = self.command(Action::StopTest);
+                optional(Action::StopTest, format!("when you have seen enough, end the test: {stop}"))
+            }
+            None if unplanned.is_some() => {
+                optional(Action::Test, "a test failover shows whether it starts here".to_owned())
+            }
+            None => return None,
+        };
+        Some(or(step, unplanned))
+    }
+}
+
+fn blocked(site: Side, refusal: &Refusal) -> NextStep {
+    let remedy = refusal.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+    due(site, None, format!("it cannot be protected again, because {}{remedy}", refusal.message))
+}
+
+#[cfg(test)]
+#[path = "next_step_tests.rs"]
+mod tests;

@@ -1,0 +1,157 @@
+//! Why a VM is not well: each reason with its code for scripts, a sentence and the one command that is tried first.
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::Stop;
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
+
+/// What helps if a failed-over VM has ended.
+pub(crate) const CHECK_LOG: &str =
+    "check why in the VM's own log, on the node that `landfall failover status VM` names";
+
+/// The code of what a replica's node says is wrong with it.
+pub(crate) const REPLICA_FAULT: &str = "replica_fault";
+
+/// A VM's state and health, with the reasons, the worst first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// Its state.
+    pub state: ReplicationState,
+    /// Its health.
+    pub health: Health,
+    /// Why.
+    pub details: Vec<HealthDetail>,
+}
+
+impl Verdict {
+    /// Why, a sentence each.
+    pub fn reasons(&self) -> Vec<String> {
+        self.details.iter().map(|detail| detail.message.clone()).collect()
+    }
+}
+
+/// The reasons found so far of one VM.
+pub(crate) struct Reasons {
+    vm: VmId,
+    details: Vec<HealthDetail>,
+}
+
+impl Reasons {
+    /// None so far.
+    pub(crate) fn of(vm: VmId) -> Self {
+        Self { vm, details: Vec::new() }
+    }
+
+    /// Adds reasons that were found before.
+    pub(crate) fn extend(&mut self, details: Vec<HealthDetail>) {
+        self.details.extend(details);
+    }
+
+    /// Needs no attention: it only says why something cannot be done now.
+    pub(crate) fn note(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
+        self.add(Health::NotApplicable, code, message.into(), command.into());
+    }
+
+    /// Sets the remedy of the last reason.
+    pub(crate) fn mended_by(&mut self, remedy: Option<String>) {
+        if let Some(last) = self.details.last_mut() {
+            last.remedy = remedy;
+        }
+    }
+
+    /// Needs attention now.
+    pub(crate) fn critical(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
+        self.add(Health::Critical, code, message.into(), command.into());
+    }
+
+    /// Needs attention soon.
+    pub(crate) fn warning(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
+        self.add(Health::Warning, code, message.into(), command.into());
+    }
+
+    fn add(&mut self, severity: Health, code: &str, message: String, command: String) {
+        self.details.push(HealthDetail { code: code.to_owned(), severity, message, command, remedy: None });
+    }
+
+    /// `landfall vm VERB` of this VM.
+    pub(crate) fn vm(&self, verb: &str) -> String {
+        format!("landfall vm {verb} {}", self.vm)
+    }
+
+    /// Its relationship is stopped.
+    pub(crate) fn stopped(&mut self, stop: &Stop, authorize: String) {
+        match stop {
+            Stop::AuthorizationRemoved => {
+                let message = "the authorization entry that allowed its replication was removed";
+                self.critical("authorization_removed", message, authorize);
+            }
+            Stop::PeerRemoved => {
+                self.critical("peer_removed", "the other cluster is no longer paired", "landfall peer invite");
+            }
+        }
+    }
+
+    /// Two clocks differ; `ahead_ms` is how far `whose` is ahead of this site's.
+    pub(crate) fn skewed(&mut self, whose: &str, ahead_ms: i64) {
+        let (seconds, word) = (ahead_ms.unsigned_abs() / 1000, if ahead_ms < 0 { "behind" } else { "ahead of" });
+        let message = format!(
+            "{whose} clock is {seconds} s {word} this site's: times and ages of recovery points are misleading"
+        );
+        self.warning("clock_skew", message, "timedatectl status");
+    }
+
+    /// No point is complete; `starts_at` is when the first copy begins, if that is still to come.
+    pub(crate) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
+        let (code, message, remedy) = match starts_at {
+            Some(at) => {
+                ("initial_copy_scheduled", format!("the initial copy starts at {}", Utc::from(at)), "wait until then")
+            }
+            None => (
+                "initial_copy_incomplete",
+                "the initial copy is not complete".to_owned(),
+                "wait for it; `landfall vm list` at the VM's own site shows how far it is",
+            ),
+        };
+        self.warning(code, message, self.vm("show"));
+        self.mended_by(Some(remedy.to_owned()));
+    }
+
+    /// The verdict for a VM in `state`.
+    pub(crate) fn verdict(mut self, state: ReplicationState) -> Verdict {
+        // Stable: of the same severity the first found stays first.
+        self.details.sort_by_key(|detail| std::cmp::Reverse(detail.severity));
+        let health = self.details.first().map_or(Health::Normal, |worst| worst.severity);
+        Verdict { state, health, details: self.details }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_worst_reason_is_the_first_and_none_is_lost(critical in prop::collection::vec(any::<bool>(), 0..20)) {
+            let mut reasons = Reasons::of(VmId(uuid::Uuid::from_u128(7)));
+            for (number, critical) in critical.iter().enumerate() {
+                let code = format!("code_{number}");
+                match critical {
+                    true => reasons.critical(&code, "why", "landfall doctor"),
+                    false => reasons.warning(&code, "why", "landfall doctor"),
+                }
+            }
+            let Verdict { health, details, .. } = reasons.verdict(ReplicationState::Replicating);
+            prop_assert_eq!(details.len(), critical.len());
+            prop_assert!(details.windows(2).all(|pair| pair[0].severity >= pair[1].severity));
+            let expected = match critical.contains(&true) {
+                true => Health::Critical,
+                false if critical.is_empty() => Health::Normal,
+                false => Health::Warning,
+            };
+            prop_assert_eq!(health, expected);
+        }
+    }
+}

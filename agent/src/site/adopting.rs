@@ -1,0 +1,76 @@
+//! `site adopt`: this site becomes the home of VMs whose own is gone for good.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::adoption::{AdoptedVm, SiteAdopt, SiteAdopted};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::HistoryStep;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use super::ask_peer;
+use super::commands::{confirm, is_site, listed, resolve_all};
+use super::large::in_turns;
+use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::node::levels::known_everywhere;
+use crate::node::question;
+use crate::vms::parts::Parts;
+
+/// How long the home may take to show that it is there.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Adopts the VMs of one site.
+pub async fn adopt(parts: &Parts, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    known_everywhere(node, "`site adopt`", HISTORY_SINCE)?;
+    let from = the_home(&state, request.site.as_deref())?;
+    let except = resolve_all(node, &request.except).await?;
+    let vms: Vec<VmId> =
+        state.guests().filter(|(vm, home)| **home == from && !except.contains(vm)).map(|(vm, _)| vm).collect();
+    state.refuse_run(&from, landfall_proto::model::Goal::Drill)?;
+    vms.iter().try_for_each(|vm| state.check_history(*vm, &HistoryStep::Adopt))?;
+    if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over())
+        && ask_peer(node, &from, &question::runs(*vm), DEADLINE).await.is_ok()
+    {
+        let remedy =
+            "bring them home: `landfall site failback`. To keep them here, first `landfall failover reverse` each";
+        return Err(Refusal::new(
+            Class::Refused,
+            "other_site_answers",
+            format!("{from} answers, and has the VMs' old copies"),
+        )
+        .remedy(remedy));
+    }
+    if !request.dry_run {
+        confirm(&state, &from, request.name.as_deref(), request.yes)?;
+        let commits = vms.iter().map(|vm| node.proposer.commit(command_of(*vm, HistoryStep::Adopt)));
+        in_turns(commits.collect()).await.into_iter().try_for_each(|done| done.map(drop))?;
+        node.events.record(Happening::info("site_adopted", format!("this site is now the home of the VMs of {from}")));
+    }
+    let shown = |vm: VmId| {
+        let record = state.vm(vm);
+        let replicates_to = record.primary.map(|primary| primary.to.clone());
+        Some(AdoptedVm { uuid: vm, name: record.spec()?.name.to_string(), replicates_to })
+    };
+    Ok(SiteAdopted { vms: vms.into_iter().filter_map(shown).collect(), from })
+}
+
+/// The home that was `named`, or else the only one.
+fn the_home(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
+    let homes: BTreeSet<&Fqdn> = state.guests().map(|(_, home)| home).collect();
+    let mut meant = homes.iter().filter(|home| named.is_none_or(|named| is_site(state, named, home)));
+    match (meant.next(), meant.next()) {
+        (Some(only), None) => Ok((*only).clone()),
+        _ if homes.is_empty() => {
+            Err(Refusal::new(Class::NotFound, "nothing_to_adopt", "no VM of another site runs here")
+                .remedy("`landfall site failover SITE` starts the VMs of a lost site first"))
+        }
+        _ => Err(Refusal::invalid(
+            "site",
+            named.unwrap_or_default(),
+            &format!("name their home: {}", listed(homes.into_iter())),
+        )),
+    }
+}

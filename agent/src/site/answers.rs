@@ -1,0 +1,152 @@
+//! Answers other nodes about a run, and the other site about the plan and its half of a run.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::model::SiteChange;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::site::FilesQuestion;
+
+use super::{arriving, commit, history, moving, removing, screens, signs};
+use crate::node::blocking::blocking;
+use crate::node::peers;
+use crate::vms::parts::Parts;
+
+fn unknown_request() -> Refusal {
+    Refusal::new(Class::Refused, "older_version", "this node does not know the request").remedy("upgrade it")
+}
+
+/// `None` means done.
+pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
+    Ok(Some(match asked {
+        MemberRequest::Signs(vms) => MemberAnswer::Signs(vms.into_iter().map(|vm| signs::of(parts, vm)).collect()),
+        MemberRequest::Screenshot { run, vm, offset } => {
+            MemberAnswer::Bytes(screens::part(&parts.node, run, vm, offset).await?)
+        }
+        MemberRequest::Frames(drill, frames) => {
+            parts.failover.test_networks.take(drill, &frames);
+            return Ok(None);
+        }
+        MemberRequest::History(vm) => MemberAnswer::History(history::here(parts, vm)),
+        MemberRequest::Guest(vm) => MemberAnswer::Guest(signs::of_test(parts, vm).await?),
+        MemberRequest::Files(asked) => MemberAnswer::Files(files(parts, asked).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(parts.replicas.choose_newest(vm).await?),
+        MemberRequest::OldImages(_, vm, disks) => {
+            MemberAnswer::Notes(Form, parts.failover.plan_homecoming(vm, disks).await?)
+        }
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(parts.replicas.seen_by(vm, time)?),
+        MemberRequest::Former(_, vm) => {
+            let (storage, points) = parts.replicas.former_points(vm).await?;
+            MemberAnswer::Former(Form, storage, points)
+        }
+        MemberRequest::ExportBranch(_, vm, id, folder) => {
+            MemberAnswer::Notes(Form, parts.replicas.export_branch(vm, id, folder.into()).await?)
+        }
+        MemberRequest::BeginFrom(_, vm, id, run) => {
+            parts.replicas.begin_from(vm, id, run).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
+        }
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, parts.replicas.branches_of(vm).await?),
+        MemberRequest::RemovePoints(_, vm, points) => {
+            MemberAnswer::Freed(Form, removing::here(parts, vm, points).await?)
+        }
+        MemberRequest::Room(_) => {
+            let replicas = parts.replicas.clone();
+            MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
+        }
+        _ => return Err(unknown_request()),
+    }))
+}
+
+async fn files(
+    parts: &Parts,
+    FilesRequest { vm, point, path, file_system, folder }: FilesRequest,
+) -> Result<FoundFiles, Refusal> {
+    let folder = folder.map(PathBuf::from);
+    if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
+        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
+    }
+    let _reading = parts.replicas.read(vm);
+    let replica = parts.replicas.history(vm).await?;
+    let pinned = parts.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
+    let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
+    parts.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
+}
+
+fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
+    state.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
+}
+
+/// Answers `from`, as its certificate proved it. `None` means done.
+pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    peers::outdated(node, from).map_or(Ok(()), Err)?;
+    let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
+    let site = &state.site;
+    let change = match asked {
+        SiteRequest::Arrive { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(arriving::arrive(parts, from, *run, check.then(Vec::new)).await?)));
+        }
+        SiteRequest::Rehearse(_, run, disks) => {
+            return Ok(Some(SiteAnswer::Plan(arriving::arrive(parts, from, *run, Some(disks)).await?)));
+        }
+        SiteRequest::Failback { run, check } => {
+            return Ok(Some(SiteAnswer::Plan(moving::called_home(parts, from, &run, check).await?)));
+        }
+        SiteRequest::Half(token) => {
+            return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));
+        }
+        SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
+        SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
+        SiteRequest::Boot(vm, _) => {
+            return Err(Refusal::new(
+                Class::NotFound,
+                "not_replicated",
+                format!("VM {vm} is not replicated with {from}"),
+            ));
+        }
+        // These come again every hour, and mostly say nothing new.
+        SiteRequest::Plans(mut plans) => {
+            plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
+            (!plans.is_empty()).then(|| SiteChange::Plans(from.clone(), plans))
+        }
+        SiteRequest::Proofs(mut proofs) => {
+            proofs.retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && site.proven.get(vm) != Some(proven));
+            (!proofs.is_empty()).then(|| SiteChange::Proofs(from.clone(), proofs))
+        }
+        SiteRequest::Unprotected(names) => {
+            let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
+            is_new.then(|| SiteChange::Unprotected(from.clone(), names))
+        }
+        SiteRequest::Unexempt(_, count) => {
+            (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(Form, from.clone(), count))
+        }
+        SiteRequest::Provenances(_, mut all) => {
+            all.retain(|said| state.is_new_provenance(from, said));
+            (!all.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), all))
+        }
+        SiteRequest::Gone(_, vms) => {
+            let is_new = received(&state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
+            is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
+        }
+        SiteRequest::Stuck(_, vms) => {
+            for vm in received(&state, from).filter(|vm| site.stuck.contains(vm) != vms.contains(vm)) {
+                commit(node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
+            }
+            None
+        }
+        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() == Some(from) => {
+            state.refuse_suspect_choice(vm).map(|()| None)?
+        }
+        SiteRequest::Obeys(..) => None,
+        _ => return Err(unknown_request()),
+    };
+    match change {
+        Some(change) => commit(node, change).await.map(|()| None),
+        None => Ok(None),
+    }
+}

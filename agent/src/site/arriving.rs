@@ -1,0 +1,146 @@
+//! The plan of a move or a failback at the site that the VMs come to.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
+use landfall_proto::model::{Command, DiskSpec, RunVm, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+use super::ask_node;
+use super::large::{self, in_turns};
+use super::moving::{DEADLINE, related};
+use super::starting::{self, Selection};
+use crate::failover::rehearsal;
+use crate::node::answers::fits;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::name;
+
+/// Of another site's run only the goal, the time and the list of VMs count.
+pub(super) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
+    let by: String = theirs.by.chars().filter(|letter| !letter.is_control()).take(80).collect();
+    let options = landfall_proto::model::RunOptions {
+        start_at: theirs.options.start_at,
+        force: theirs.options.force,
+        ..Default::default()
+    };
+    let (peer, by, vms) = (from.clone(), format!("{by} of {from}"), Vec::new());
+    SiteRun {
+        peer,
+        by,
+        options,
+        vms,
+        arrives: true,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        findings: None,
+        ..*theirs
+    }
+}
+
+pub(super) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
+    plan.blockers.truncate(8);
+    plan.notes.truncate(fits(&plan.notes));
+    plan
+}
+
+/// Plans the half of the site that the VMs of `from` come to. A `check` has the disks of those that are not sent now.
+/// Without one it begins, unless something blocks it.
+pub(super) async fn arrive(
+    parts: &Parts,
+    from: &Fqdn,
+    theirs: SiteRun,
+    check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
+) -> Result<RunPlan, Refusal> {
+    let theirs_by_vm: BTreeMap<VmId, &RunVm> = theirs.taking_part().map(|row| (row.vm, row)).collect();
+    if theirs_by_vm.keys().any(|vm| parts.node.state().vm(*vm).peer().is_none()) {
+        // Its replica may have been placed a moment ago; the probe brings this node's state up to date.
+        parts.node.proposer.commit(Command::Probe).await?;
+    }
+    let state = parts.node.state();
+    let coming: Vec<VmRecord<'_>> =
+        related(&state, from).into_iter().filter(|vm| theirs_by_vm.contains_key(&vm.id)).collect();
+    if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
+        let here = state.cap().unwrap_or(from);
+        let refusal =
+            Refusal::new(Class::NotFound, "not_replicated", format!("{here} does not know every VM of this run"));
+        return Err(refusal.remedy("compare `landfall vm list` at both sites, and leave such VMs out with --except"));
+    }
+    let row = |vm: &VmRecord<'_>| {
+        let row = Selection::default().row(&state, vm.spec()?);
+        // This site has no plan yet for a VM that has just been placed.
+        let boot = Some(theirs_by_vm.get(&vm.id)?.boot)
+            .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
+        Some(RunVm { boot: boot.unwrap_or(row.boot), ..row })
+    };
+    let mut vms: Vec<RunVm> = coming.iter().filter_map(row).collect();
+    vms.sort_by_key(|row| row.boot.order);
+    let mut plan = RunPlan {
+        run: SiteRun { vms, ..own_half(from, &theirs) },
+        notes: Vec::new(),
+        warnings: Vec::new(),
+        blockers: Vec::new(),
+    };
+    starting::give_nodes(parts, &state, &mut plan, theirs.options.force);
+    for row in &mut plan.run.vms {
+        plan.blockers.extend(
+            row.progress.fault.clone().map(|why| Refusal { message: format!("{}: {}", row.name, why.message), ..why }),
+        );
+        // At home it stays with the node that has its images.
+        row.progress.node.take_if(|_| state.homes.contains(&row.vm));
+    }
+    if state.site.half(from, theirs.token).is_none() {
+        // That site may have just returned, and not know yet that its VMs were failed over.
+        if let Some(vm) = coming.iter().find(|vm| vm.is_failed_over()).and_then(VmRecord::spec) {
+            let here = state.cap().unwrap_or(from);
+            let refusal = Refusal::new(Class::Refused, "branched", format!("{} is failed over to {here}", vm.name));
+            plan.blockers.push(refusal.remedy(format!("run `landfall site failback` at {here}")));
+        }
+        plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
+    }
+    if let Some(disks) = check.map(BTreeMap::from_iter) {
+        plan.warnings.extend(starting::short_room(parts).await);
+        plan.notes = in_turns(coming.iter().map(|vm| notes(parts, &state, from, vm, disks.get(&vm.id))).collect())
+            .await
+            .concat();
+    } else if plan.blockers.is_empty() {
+        large::begin(&parts.node, plan.run.clone()).await?;
+    }
+    Ok(within_a_frame(plan))
+}
+
+/// What happens to the old copy of a VM that comes here, and what changes in its definition.
+async fn notes(
+    parts: &Parts,
+    state: &State,
+    from: &Fqdn,
+    vm: &VmRecord<'_>,
+    disks: Option<&Vec<DiskSpec>>,
+) -> Vec<(VmId, String)> {
+    let mut notes = Vec::new();
+    if vm.primary.is_some()
+        && release::runs(parts, from, vm.id).await == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
+    {
+        notes.push("its old copy runs, and will be stopped".to_owned());
+    }
+    let node = vm.primary.and_then(|primary| primary.sender).or(vm.replica.map(|replica| replica.holder));
+    if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
+        let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
+        match ask_node(parts, node, asked, DEADLINE / 2).await {
+            Ok(MemberAnswer::Notes(_, said)) => notes.extend(said),
+            _ => notes.push(format!("{} does not say whether it can return to its own images", name(state, node))),
+        }
+    }
+    if vm.primary.is_some() && node.is_none() {
+        notes.push("no node has its old copy any more, so it gets a first copy, and new images".to_owned());
+    }
+    if let Some(replica) = vm.replica {
+        notes.extend(rehearsal::here(&parts.node, replica).await);
+    }
+    notes.into_iter().map(|note| (vm.id, note)).collect()
+}

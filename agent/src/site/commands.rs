@@ -1,0 +1,352 @@
+//! `site failover`, `site failback`, `site drill` and `site cancel`, and the drill that begins by itself.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_proto::id::{ClusterName, Fqdn, VmId};
+use landfall_proto::message::site::{RunPlan, SiteRequest};
+use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::check_start;
+use tokio::time::{sleep, timeout};
+
+use super::homeward::{self, Homeward};
+use super::starting::{self, Selection};
+use super::{RUNS_SINCE, ask_peer, commit, large, minutes, moving, overview};
+use crate::decide::site;
+use crate::decide::site::run::repeating::{self, Asked};
+use crate::decide::site::run_view::{self, exact, noun};
+use crate::node::levels::known_everywhere;
+use crate::node::{Node, question};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::resolve;
+
+/// How long the other site, or this node's state, may take to show a change.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+fn is_called(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
+    let text = text.trim().trim_end_matches('.');
+    text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
+}
+
+fn name_of<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
+    let own = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
+    own.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
+}
+
+/// Whether `text` is the name or the CAP of the site `cap`.
+pub(super) fn is_site(state: &State, text: &str, cap: &Fqdn) -> bool {
+    is_called(text, cap, name_of(state, cap))
+}
+
+pub(super) fn listed<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
+    caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// The peer that was named, or else the only one that `fits`, or else the only one.
+pub(super) fn the_peer(
+    state: &State,
+    named: Option<&Fqdn>,
+    option: &str,
+    fits: impl Fn(&Fqdn) -> bool,
+) -> Result<Fqdn, Refusal> {
+    let all = || state.peers.keys().filter(|cap| named.is_none_or(|named| named == *cap));
+    let fitting: Vec<&Fqdn> = all().filter(|cap| fits(cap) || all().count() == 1).collect();
+    match (&fitting[..], all().next()) {
+        ([only], _) => Ok((*only).clone()),
+        (_, None) => {
+            let message = format!("this site is not paired with {}", named.map_or("another one", Fqdn::as_str));
+            let remedy = "pair the sites first: `landfall peer invite --authorize` at one of them";
+            Err(Refusal::new(Class::NotFound, "unknown_peer", message).field(option).remedy(remedy))
+        }
+        _ => {
+            let remedy = format!("name the other site with --{option}: {}", listed(all()));
+            Err(Refusal::new(Class::Usage, "ambiguous_peer", "this site has several peers")
+                .field(option)
+                .remedy(remedy))
+        }
+    }
+}
+
+/// The goal and the other site. A failover of this very site is a move.
+fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal, Fqdn), Refusal> {
+    let named = request.peer.as_ref();
+    let keeps = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
+    let sends = |cap: &Fqdn| state.primaries.values().any(|primary| primary.to == *cap);
+    let moved = || Ok((Goal::Move, the_peer(state, named, "peer", sends)?));
+    match (request.goal, request.site.as_deref()) {
+        (Some(Goal::Failback), None) => Ok((Goal::Failback, homeward.peer(state)?)),
+        _ if homeward.to.is_some() || !homeward.with.is_empty() => {
+            Err(Refusal::invalid("goal", "", "only a failback takes --to and --with"))
+        }
+        (Some(Goal::Drill), None) => Ok((Goal::Drill, the_peer(state, named, "peer", keeps)?)),
+        (Some(Goal::Failover), Some(site)) => {
+            let sites = || state.peers.keys().chain(state.cap());
+            // A peer chooses its own name, so a CAP counts first.
+            let by_cap = sites().find(|cap| is_called(site, cap, None));
+            let by_name: Vec<&Fqdn> = sites().filter(|cap| is_site(state, site, cap)).collect();
+            match by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1)) {
+                Some(cap) if state.cap() == Some(cap) => moved(),
+                Some(cap) => Ok((Goal::Failover, cap.clone())),
+                None => Err(Refusal::not_found("site", site)
+                    .remedy(format!("name the site that the VMs leave: {}", listed(sites())))),
+            }
+        }
+        _ => Err(Refusal::invalid("goal", "", "give failover with a site, or failback or drill without one")),
+    }
+}
+
+fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> Result<RunOptions, Refusal> {
+    let RunRequest { force, skip_verify, keep, .. } = *request;
+    let (before, start_at) = (request.before.map(|time| time.0), request.start_at.map(|time| time.0));
+    let is_move = goal.has_two_halves();
+    let misplaced = [
+        ("before", before.is_some() && is_move),
+        ("start", start_at.is_some() && !is_move),
+        ("keep", keep && goal != Goal::Drill),
+    ];
+    if let Some((option, _)) = misplaced.iter().find(|(_, is)| *is) {
+        let message = format!("a {} takes no --{option}", noun(goal));
+        return Err(Refusal::new(Class::Usage, "invalid_value", message).field(option).remedy("leave it out"));
+    }
+    check_start(node.outside.clock.wall(), start_at)?;
+    // A time that has passed means now.
+    Ok(RunOptions {
+        before,
+        start_at: start_at.filter(|start| *start > node.outside.clock.wall()),
+        // No VM runs twice by a move, so there it means nothing else.
+        force: force || (is_move && overcommit),
+        skip_verify,
+        keep,
+    })
+}
+
+/// Refuses unless the operator has typed the name of `site`.
+pub(super) fn confirm(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
+    let message = match typed {
+        Some(typed) if is_called(typed, site, name_of(state, site)) => return Ok(()),
+        None if yes => return Ok(()),
+        Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
+        None => "the command is not confirmed".to_owned(),
+    };
+    let remedy = format!("confirm with --name {site} or --yes; --dry-run shows what would be done");
+    Err(Refusal::new(Class::Refused, "not_confirmed", message).field("name").remedy(remedy))
+}
+
+pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>, Refusal> {
+    let mut ids = Vec::new();
+    for vm in vms {
+        ids.push(resolve(node, &vm.parse()?).await?);
+    }
+    Ok(ids)
+}
+
+/// Plans a run and begins it. If the same one is under way, that is the answer.
+pub async fn begin(
+    parts: &Parts,
+    RunStart { request, overcommit, to, with }: RunStart,
+    by: String,
+) -> Result<RunStatus, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    known_everywhere(node, "a site run", RUNS_SINCE)?;
+    let homeward = Homeward { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_called: false };
+    let (goal, peer) = aim(&state, &request, &homeward)?;
+    let selection =
+        Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
+    let options = options(node, goal, &request, overcommit)?;
+    let overcommit = overcommit || request.force;
+    let begun_at = node.outside.clock.wall();
+    let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
+    if let Some(under_way) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
+        let asked = Asked { options, overcommit, only: &selection.only, except: &selection.except };
+        repeating::refuse_other(&state, under_way, &asked, begun_at)?;
+        if homeward.with.iter().any(|vm| under_way.1.row(*vm).is_none()) {
+            state.refuse_run(&peer, goal)?;
+        }
+        return status(parts, RunSelector(Some(under_way.0)));
+    }
+    state.refuse_run(&peer, goal)?;
+    let token = PromotionId(node.outside.random.u128());
+    let is_home = goal == Goal::Failback && homeward.to.is_none() && homeward.leaving(&state, &peer).is_empty();
+    let named = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
+    let named = (goal != Goal::Drill).then(|| named.clone());
+    if let Some(site) = named.as_ref().filter(|_| !request.dry_run) {
+        confirm(&state, site, request.name.as_deref(), request.yes)?;
+    }
+    let (vms, findings, check) = (Vec::new(), None, request.dry_run);
+    let run = SiteRun {
+        token,
+        goal,
+        peer: peer.clone(),
+        arrives: true,
+        by,
+        options,
+        begun_at,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms,
+        findings,
+    };
+    let plan = if is_home {
+        Box::pin(at_home(parts, run, &selection, check)).await?
+    } else if goal.has_two_halves() {
+        Box::pin(moving::leave(parts, run, (&selection, &homeward), check)).await?
+    } else {
+        let mut plan = starting::plan(parts, run, &selection, overcommit).await;
+        plan.blockers.extend(started_too_late(parts, &state, &plan.run).await);
+        plan
+    };
+    if check {
+        return Ok(RunStatus { confirm_with: named, ..planned(parts, &state, plan) });
+    }
+    commit_plan(parts, plan).await
+}
+
+/// A failback that is typed at the VMs' home. Those that run here again come first.
+async fn at_home(parts: &Parts, run: SiteRun, selection: &Selection, check: bool) -> Result<RunPlan, Refusal> {
+    if let Some(plan) = homeward::protect_again(parts, &run, selection).await {
+        if !check && plan.blockers.is_empty() {
+            large::begin(&parts.node, plan.run.clone()).await?;
+        }
+        return Ok(plan);
+    }
+    let asked = moving::from_home(&parts.node.state(), &run, selection, check);
+    let theirs = moving::ask_for_plan(parts, &run.peer, asked).await?;
+    Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
+}
+
+async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal> {
+    plan.blockers.into_iter().next().map_or(Ok(()), Err)?;
+    let node = &parts.node;
+    let SiteRun { goal, peer, token, .. } = plan.run.clone();
+    if !goal.has_two_halves() {
+        large::begin(node, plan.run).await?;
+    }
+    // Another node of this site may have committed this half.
+    drop(
+        timeout(DEADLINE, node.consensus.watch_state().wait_for(|state| state.site.half(&peer, token).is_some())).await,
+    );
+    let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run)?;
+    node.events
+        .record(Happening::info("run_begun", format!("a {} with {peer} has begun", noun(goal))).with("run", &number));
+    status(parts, RunSelector(Some(number)))
+}
+
+/// Why `--before` cannot hold: a VM is failed over already, from a later point.
+async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option<Refusal> {
+    let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
+    let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
+    for vm in staying.map(|row| state.vm(row.vm)) {
+        let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
+        let wanted = starting::point_of(parts, state, replica, Some(before), None).await.unwrap_or_default();
+        if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
+            let (name, point) = (&replica.vm.name, promotion.point.sequence);
+            let message =
+                format!("{name} already runs here from point {point}, which is not from before {}", Utc(before));
+            let remedy = match promotion.state {
+                PromotionState::Running => format!("take that back first: {}", repeating::cancel_command(state, vm.id)),
+                _ => format!(
+                    "`landfall failover unplanned {} --point N --force` goes back; --except leaves it out",
+                    vm.id
+                ),
+            };
+            return Some(Refusal::new(Class::Refused, "failed_over", message).field("before").remedy(remedy));
+        }
+    }
+    None
+}
+
+fn planned(parts: &Parts, state: &State, RunPlan { run, notes, mut warnings, blockers }: RunPlan) -> RunStatus {
+    let mut status = run_view::status(state, None, &run, parts.watch.silent_since(&run.peer));
+    for vm in &mut status.vms {
+        vm.notes.extend(notes.iter().filter(|(of, _)| *of == vm.uuid).map(|(_, note)| note.clone()));
+    }
+    if !run.goal.has_two_halves() {
+        status.memory =
+            overview::memory(parts, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
+        let drill = site::last_drill(state, &run.peer)
+            .and_then(|(id, drill)| run_view::status(state, Some(id), drill, None).recovery_seconds);
+        status.summary.extend(drill.map(|took| format!(" The last drill took {}.", exact(took))));
+    }
+    if run.goal == Goal::Failback {
+        warnings.push("The failovers become final. What the old copies wrote stays as a branch.".to_owned());
+        warnings.push("The images of those that wrote nothing stay as a branch for a week.".to_owned());
+    }
+    RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
+}
+
+fn no_run() -> Refusal {
+    Refusal::new(Class::NotFound, "no_run", "this site has no such run")
+        .field("run")
+        .remedy("`landfall site status` shows the latest one")
+}
+
+/// The run of that number; otherwise the latest one that `fits`.
+pub fn find(
+    state: &State,
+    RunSelector(number): RunSelector,
+    fits: impl Fn(&SiteRun) -> bool,
+) -> Result<(u64, &SiteRun), Refusal> {
+    let found = state.site.runs.iter().filter(|(at, run)| number.map_or_else(|| fits(run), |number| number == **at));
+    found.map(|(number, run)| (*number, run)).last().ok_or_else(no_run)
+}
+
+/// How far a run is.
+pub fn status(parts: &Parts, run: RunSelector) -> Result<RunStatus, Refusal> {
+    let state = parts.node.state();
+    let (number, run) = find(&state, run, |_| true)?;
+    Ok(run_view::status(&state, Some(number), run, parts.watch.silent_since(&run.peer)))
+}
+
+/// Takes a run back: the one that is under way, or else a failover that is not final.
+pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    let (number, run) = repeating::to_cancel(&state, selector.0)?;
+    state.refuse_released(run)?;
+    let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
+    if request.dry_run {
+        let begun = run.vms.iter().filter(|row| repeating::begun_by(&state, run, row).is_some());
+        let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
+        let warning = (discards && !names.is_empty())
+            .then(|| format!("These VMs stop here: {names}. What they wrote stays as a branch for a week."));
+        let (warnings, confirm_with) = (warning.into_iter().collect(), discards.then(|| run.peer.clone()));
+        return Ok(RunStatus { warnings, confirm_with, ..status(parts, selector)? });
+    }
+    if discards {
+        confirm(&state, &run.peer, request.name.as_deref(), request.yes)?;
+    }
+    // Only the site that the VMs leave knows whether they are released. If it is silent, it finds this half ended.
+    if run.goal.has_two_halves() && run.arrives {
+        let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), DEADLINE).await;
+        asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
+    }
+    commit(node, SiteChange::Cancel(number, None)).await?;
+    status(parts, selector)
+}
+
+/// Begins drills by the setting `drill`, while this node is the owner.
+pub(super) async fn drill_on_schedule(parts: &Parts) {
+    let node = &parts.node;
+    loop {
+        drop(node.consensus.watch_state().wait_for(|state| state.resolved_settings().drill.is_some()).await);
+        node.owning().await;
+        let (state, mut pause) = (node.state(), minutes(node, 1) / 6);
+        for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall()))
+        {
+            let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
+            if let Err(refusal) = Box::pin(begin(parts, request.into(), "the schedule".to_owned())).await {
+                node.events.record(Happening::warning(
+                    "drill_not_begun",
+                    format!("the drill of {peer} does not begin: {refusal}"),
+                ));
+                pause = minutes(node, 15);
+            }
+        }
+        sleep(pause).await;
+    }
+}

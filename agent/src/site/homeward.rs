@@ -1,0 +1,123 @@
+//! Which VMs a failback takes, where to, and at which site it begins.
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::message::site::RunPlan;
+use landfall_proto::model::{Progress, RunStep, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+
+use super::commands::the_peer;
+use super::large::in_turns;
+use super::starting::Selection;
+use super::{moving, protecting};
+use crate::decide::site::{home_again, named};
+use crate::vms::parts::Parts;
+
+/// What an operator has asked of a failback beside its selection.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Homeward {
+    /// The VMs' new home.
+    pub(super) to: Option<Fqdn>,
+    /// With a new home: the only former one whose VMs go there.
+    pub(super) from: Option<Fqdn>,
+    /// VMs of this site that go along.
+    pub(super) with: Vec<VmId>,
+    /// Whether the other site has asked. It gets only VMs that it has had.
+    pub(super) is_called: bool,
+}
+
+impl Homeward {
+    /// The other site of the failback.
+    pub(super) fn peer(&self, state: &State) -> Result<Fqdn, Refusal> {
+        if self.to.is_some() {
+            return the_peer(state, self.to.as_ref(), "to", |_| true);
+        }
+        let own =
+            || state.homes.keys().map(|vm| state.vm(*vm)).filter(|vm| vm.lineage.is_some() || vm.is_in_failover());
+        let is_abroad = |cap: &Fqdn| {
+            let is_away =
+                own().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
+            is_away || state.guests().any(|(_, home)| home == cap)
+        };
+        let lost = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
+        match lost.filter(|_| !state.peers.keys().any(is_abroad)) {
+            Some(home) => Err(not_paired(home)),
+            None => the_peer(state, self.from.as_ref(), "peer", is_abroad),
+        }
+    }
+
+    /// The VMs that run here and would go to `peer`.
+    pub(super) fn leaving(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
+        let goes =
+            |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
+        let guests = state.guests().filter(|(vm, home)| goes(home) && !self.with.contains(vm));
+        guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
+    }
+
+    /// Refuses what only an operator of this site may begin, or of the other one.
+    pub(super) fn refuse(&self, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+        let (here, peer) = (state.cap().unwrap_or(&run.peer), &run.peer);
+        let rows = || run.taking_part().map(|row| row.vm);
+        if self.is_called
+            && rows().any(|vm| {
+                state.is_home_founded_again(vm) || (unknown.contains(&vm) && !state.has_idle_replica(vm, peer))
+            })
+        {
+            let message = format!("{peer} no longer has all the VMs that have left it, so it cannot call them home");
+            return Err(Refusal::new(Class::Refused, "only_from_away", message)
+                .remedy(format!("run `landfall site failback` at {here}")));
+        }
+        if rows().all(|vm| state.vm(vm).rival.is_some_and(|rival| rival.from == *peer)) {
+            let message = format!("the VMs run at {peer} again, and {here} has only their old copies");
+            return Err(Refusal::new(Class::Refused, "branched", message)
+                .remedy(format!("run `landfall site failback` at {peer}")));
+        }
+        Ok(())
+    }
+}
+
+fn not_paired(home: &Fqdn) -> Refusal {
+    Refusal::new(Class::NotFound, "unknown_peer", format!("the VMs' home {home} is not paired with this site")).remedy(
+        "pair it again (`landfall peer invite --authorize`), name a new home with --to, or keep the VMs here: `landfall \
+         site adopt`",
+    )
+}
+
+/// The offer to take along the VMs that would stay behind without a replica.
+pub(super) async fn offer(parts: &Parts, run: &SiteRun) -> Option<String> {
+    let staying = protecting::unprotected(&parts.node).await.into_iter();
+    let names: Vec<String> =
+        staying.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
+    let here = parts.node.state().cap()?.clone();
+    (!names.is_empty()).then(|| {
+        format!(
+            "These stay at {here} without a replica: {}. There, `landfall site failback --with VM` takes one along.",
+            named(&names)
+        )
+    })
+}
+
+/// The plan for VMs that run at home again since their other site failed: they only need their replicas back. `None` if
+/// there is no such VM.
+pub(super) async fn protect_again(parts: &Parts, run: &SiteRun, selection: &Selection) -> Option<RunPlan> {
+    let state = parts.node.state();
+    let row = |vm: VmId| {
+        let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
+        let node = state.members.get(&promotion.holder).map(|member| member.node.clone());
+        if row.progress.step == RunStep::Waiting {
+            row.progress =
+                Progress { step: RunStep::Finishing, failover: Some(promotion.id), node, ..Progress::default() };
+        }
+        Some(row)
+    };
+    let run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
+    run.taking_part().next()?;
+    let asked = run.taking_part().map(|row| moving::blockers(parts, &state, row, &run.peer));
+    let blockers = in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
+    let here = state.cap().unwrap_or(&run.peer);
+    let warning = format!(
+        "The VMs are not restarted, so they go on from their replicas' folders. `landfall site failover {here}`, then \
+         `landfall site failback`, gives them images of their own."
+    );
+    Some(RunPlan { run, notes: Vec::new(), warnings: vec![warning], blockers })
+}

@@ -1,0 +1,72 @@
+//! The holder dates the points of its replicas by this site's clock, and commits which are kept.
+
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
+
+use super::commit;
+use crate::decide::keep::dating;
+use crate::decide::keep::kept::Keeping;
+use crate::decide::vms::verb::HISTORY_SINCE;
+use crate::node::answers::fits;
+use crate::vms::parts::Parts;
+
+/// How often the newest points are looked at.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a node commits dates at most, however many replicas it holds.
+const DATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Commits when the points of this node's replicas have arrived. Never ends.
+pub(super) async fn date(parts: &Parts) {
+    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(DATE_INTERVAL));
+    loop {
+        rhythm.tick().await;
+        let (state, now) = (node.state(), node.outside.clock.wall());
+        let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
+        let due = |replica: &Replica| {
+            let seen = parts.replicas.sightings.of(replica.vm.id);
+            dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
+        };
+        let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
+        while !datings.is_empty() {
+            let rest = datings.split_off(fits(&datings).max(1));
+            if let Err(refusal) = commit(node, SiteChange::Dated(Form, node.me, datings)).await {
+                tracing::debug!(%refusal, "the dates of points are not committed yet");
+                break;
+            }
+            datings = rest;
+        }
+    }
+}
+
+/// Commits which points are kept. Never ends.
+pub(super) async fn keep(parts: &Parts) {
+    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
+    loop {
+        rhythm.tick().await;
+        let state = node.state();
+        let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
+        for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
+            let vm = replica.vm.id;
+            let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
+            if is_concerned && !state.vm(vm).is_pinned() && replica.seeding.is_none() {
+                drop(keep_one(parts, replica, keeping).await);
+            }
+        }
+    }
+}
+
+async fn keep_one(parts: &Parts, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
+    let (node, vm, store) = (&parts.node, replica.vm.id, parts.replicas.store(replica).await?);
+    // Held until the commit: the next change set would take the place of this point.
+    let Ok(store) = store.try_lock() else { return Ok(()) };
+    let Some(newest) = store.points().pop() else { return Ok(()) };
+    let Some(arrival) = keeping.arrival(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
+        return Ok(());
+    };
+    let point = PointName { sequence: newest.sequence, root: newest.root };
+    commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: arrival.keep, drop: arrival.drop }).await
+}

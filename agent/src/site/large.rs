@@ -1,0 +1,55 @@
+//! What keeps a run of thousands of VMs within frames, entries and deadlines.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use landfall_proto::Refusal;
+use landfall_proto::id::VmName;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Progress, RunVm, SiteChange, SiteRun};
+
+use super::commit;
+use crate::node::Node;
+use crate::node::answers::fits;
+
+/// About how many VMs are asked or ordered at a time. With more, deadlines would pass in the queue.
+pub(super) const AT_A_TIME: usize = 64;
+
+/// The results of `work`, in its order.
+pub(super) async fn in_turns<F: Future>(work: Vec<F>) -> Vec<F::Output> {
+    stream::iter(work).buffered(AT_A_TIME).collect().await
+}
+
+/// `base` and `each` more for every row of a run.
+pub(super) fn scaled(base: Duration, each: Duration, rows: usize) -> Duration {
+    base + each * rows.saturating_sub(SiteRun::VMS_MAX) as u32
+}
+
+/// `run` for a request. The other site reads only which VMs take part, and their order.
+pub(super) fn for_request(run: &SiteRun) -> Box<SiteRun> {
+    let mut run = Box::new(run.clone());
+    if let Some(name) = "-".parse::<VmName>().ok().filter(|_| run.vms.len() > SiteRun::VMS_MAX) {
+        for RunVm { name: full, progress, .. } in &mut run.vms {
+            *full = name.clone();
+            *progress = Progress { step: progress.step, ..Progress::default() };
+        }
+    }
+    run
+}
+
+/// Commits the beginning of `run`.
+pub(super) async fn begin(node: &Node, run: SiteRun) -> Result<(), Refusal> {
+    if run.vms.len() <= SiteRun::VMS_MAX {
+        return commit(node, SiteChange::Begin(Box::new(run))).await;
+    }
+    let mut run = run.bounded();
+    let rows = std::mem::take(&mut run.vms);
+    let mut before = 0;
+    while before < rows.len() {
+        let part = SiteRun { vms: rows[before..][..fits(&rows[before..]).max(1)].to_vec(), ..run.clone() };
+        let count = part.vms.len();
+        commit(node, SiteChange::BeginPart(Form, Box::new(part), before as u32, rows.len() as u32)).await?;
+        before += count;
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! The site as a whole: its plan, the rule that protects it, and its runs. A run is committed, and the owner carries it out
+//! by the steps that single VMs have.
+//!
+//! - `plans`, `sharing`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
+//! - `commands`: beginning, showing and cancelling a run, with the plans of `starting`, `moving` and `arriving`;
+//! - `homeward`, `rerouting`, `adopting`: which VMs a failback takes, giving a VM another destination, or another home;
+//! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
+//! - `driving`: the owner's part; `signs` and `screens`: each node's part;
+//! - `room`, `removing`: whether the storage has room for the night, and making some;
+//! - `answers`: what other nodes and the other site ask.
+
+pub mod adopting;
+pub mod answers;
+mod arriving;
+pub mod commands;
+mod driving;
+pub mod history;
+mod homeward;
+mod keeping;
+mod large;
+mod moving;
+pub mod overview;
+pub mod plans;
+pub mod protecting;
+pub mod removing;
+mod rerouting;
+pub mod room;
+pub mod screens;
+mod sharing;
+pub mod signs;
+mod starting;
+
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, MemberId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{Command, SiteChange};
+
+use crate::decide::site::RUNS_SINCE;
+use crate::node::question::{self, Question};
+use crate::node::{Node, peers};
+use crate::vms::parts::Parts;
+
+/// Runs all that a member does for its site, until the task is dropped.
+pub async fn run(parts: Parts) {
+    drop(parts.node.consensus.watch_state().wait_for(|state| state.level >= RUNS_SINCE).await);
+    tokio::join!(
+        Box::pin(driving::drive_all(&parts)),
+        Box::pin(commands::drill_on_schedule(&parts)),
+        Box::pin(signs::ask_guests(&parts)),
+        Box::pin(plans::observe(&parts)),
+        Box::pin(sharing::share(&parts)),
+        Box::pin(protecting::protect_new_vms(&parts)),
+        Box::pin(keeping::keep(&parts)),
+        Box::pin(keeping::date(&parts)),
+        Box::pin(history::record(&parts)),
+    );
+}
+
+/// Commits a change of the site.
+pub(crate) async fn commit(node: &Node, change: SiteChange) -> Result<(), Refusal> {
+    node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+}
+
+/// So many minutes. A node's file can shorten them for a test.
+fn minutes(node: &Node, count: u64) -> Duration {
+    Duration::from_millis(node.config.testing.minute_ms() * count)
+}
+
+/// Whether `peer` knows sites as a whole.
+fn is_new_enough(node: &Node, peer: &Fqdn) -> bool {
+    node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= RUNS_SINCE)
+}
+
+async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline: Duration) -> Result<A, Refusal> {
+    let state = node.state();
+    let known = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
+    peers::first_answer_within(node, known, question, deadline).await.map_err(|refusal| {
+        let message = format!("{peer} does not answer: {}", refusal.message);
+        Refusal { message, ..refusal }.remedy("repeat this once that site is back; `landfall status` shows when")
+    })?
+}
+
+/// Asks a node of this cluster, which may be this one.
+pub(crate) async fn ask_node(
+    parts: &Parts,
+    member: MemberId,
+    asked: MemberRequest,
+    deadline: Duration,
+) -> Result<MemberAnswer, Refusal> {
+    if member == parts.node.me {
+        return Box::pin(answers::to_member(parts, asked))
+            .await?
+            .ok_or_else(|| crate::node::answers::mismatched("this node"));
+    }
+    question::member(asked).ask_member(&parts.node, member, deadline, "node_unreachable").await
+}

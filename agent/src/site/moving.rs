@@ -1,0 +1,232 @@
+//! The plan of a move or a failback, which both sites make together. The site that the VMs come to begins its half first.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::failover::FailoverAction;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
+use landfall_proto::model::{Goal, HistoryStep, RunStep, RunVm, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+
+use super::arriving::{own_half, within_a_frame};
+use super::homeward::{self, Homeward};
+use super::large::{self, for_request, in_turns, scaled};
+use super::rerouting::{self, Prospect};
+use super::starting::{self, Selection};
+use super::{ask_peer, is_new_enough, protecting};
+use crate::decide::site;
+use crate::node::answers::{fits, mismatched};
+use crate::node::levels::known_everywhere;
+use crate::node::question;
+use crate::vms::actions::failover;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::census;
+
+/// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
+pub(super) const DEADLINE: Duration = Duration::from_secs(20);
+const DEADLINE_A_VM: Duration = Duration::from_millis(100);
+
+/// The VMs that are replicated with `peer`, in boot order.
+pub(super) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
+    let all = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let mut related: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
+    related.sort_by_key(|vm| (state.site.boot(vm.id).order, vm.spec().map(|spec| &spec.name)));
+    related
+}
+
+/// Sends a request that the other site answers with a plan.
+pub(super) async fn ask_for_plan(parts: &Parts, peer: &Fqdn, asked: SiteRequest) -> Result<RunPlan, Refusal> {
+    if !is_new_enough(&parts.node, peer) {
+        let remedy = "upgrade it; or move each VM by itself, as `landfall status` leads: `landfall failover complete`, \
+                      `reverse`, `planned`, and `reverse` again";
+        return Err(
+            Refusal::new(Class::Refused, "older_version", format!("{peer} runs an older version")).remedy(remedy)
+        );
+    }
+    let state = parts.node.state();
+    let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
+    match ask_peer(&parts.node, peer, &question::site(asked), deadline).await? {
+        SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
+        SiteAnswer::Half(_) => Err(mismatched(peer.as_str())),
+    }
+}
+
+/// The rows of the VMs that `run` would take from this site, in boot order.
+async fn rows(
+    parts: &Parts,
+    state: &State,
+    run: &SiteRun,
+    (selection, homeward): (&Selection, &Homeward),
+) -> Result<Vec<RunVm>, Refusal> {
+    let vms = match run.goal {
+        Goal::Failback => homeward.leaving(state, &run.peer),
+        _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
+    };
+    let local = if homeward.with.is_empty() { BTreeMap::new() } else { census(&parts.node).await.local };
+    let mut rows = Vec::new();
+    for vm in vms {
+        let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
+        let spec = own.or(local.get(&vm).map(|(_, local)| &local.vm));
+        let spec = spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "name a VM that runs at this site"))?;
+        let mut row = if homeward.with.contains(&vm) {
+            Selection::default().row(state, spec)
+        } else {
+            selection.row(state, spec)
+        };
+        if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
+            let why = Refusal::new(Class::Refused, "vm_gone", "no node has it any more");
+            starting::leave_out(&mut row, why.remedy(format!("`landfall vm show {vm}` says what to do")));
+        }
+        rows.push(row);
+    }
+    rows.sort_by(|one, other| (one.boot.order, &one.name).cmp(&(other.boot.order, &other.name)));
+    Ok(rows)
+}
+
+/// Plans `run` at the site that the VMs leave. Without `check` both halves begin, unless something blocks them.
+pub(super) async fn leave(
+    parts: &Parts,
+    mut run: SiteRun,
+    asked: (&Selection, &Homeward),
+    check: bool,
+) -> Result<RunPlan, Refusal> {
+    let (state, peer) = (parts.node.state(), run.peer.clone());
+    run.vms = rows(parts, &state, &run, asked).await?;
+    run.arrives = false;
+    if run.taking_part().next().is_none() {
+        let message = format!("no VM runs at {} that would move to {peer}", state.cap().unwrap_or(&peer));
+        return Err(Refusal::new(Class::NotFound, "nothing_to_move", message)
+            .remedy("`landfall site status` shows where they run"));
+    }
+    state.refuse_run(&peer, run.goal)?;
+    refuse_too_many(&state, &mut run)?;
+    // A silent site is found out once, and not for each VM.
+    ask_peer(&parts.node, &peer, &question::clock(), DEADLINE / 4).await?;
+    let prospects = in_turns(run.taking_part().map(|row| blockers(parts, &state, row, &peer)).collect()).await;
+    let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
+    let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();
+    if run.goal == Goal::Failback {
+        asked.1.refuse(&state, &run, &unknown)?;
+    }
+    let mut plan = rehearse(parts, &state, &run, &unknown).await?;
+    // They replicate back to this site afterwards.
+    plan.blockers
+        .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
+    if run.goal == Goal::Failback {
+        plan.warnings.extend(homeward::offer(parts, &run).await);
+    }
+    if !check && plan.blockers.is_empty() {
+        introduce(parts, &run, &unknown).await?;
+        let arrive = SiteRequest::Arrive { run: for_request(&run), check: false };
+        plan.blockers = ask_for_plan(parts, &peer, arrive).await?.blockers;
+    }
+    if !check && plan.blockers.is_empty() {
+        large::begin(&parts.node, run).await?;
+    }
+    Ok(plan)
+}
+
+fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
+    let most = site::run_limit(state, &run.peer);
+    if run.vms.len() > most {
+        run.vms.retain(|row| row.progress.step != RunStep::LeftOut);
+    }
+    if run.vms.len() <= most {
+        return Ok(());
+    }
+    let message = format!("a run with {} takes {most} VMs, and this one has {}", run.peer, run.vms.len());
+    Err(Refusal::new(Class::Refused, "run_too_large", message).remedy("move them in parts, with --except"))
+}
+
+/// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
+async fn introduce(parts: &Parts, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+    let state = parts.node.state();
+    let one = async |vm: VmId| match state.has_vm_itself(vm) {
+        true => rerouting::place(parts, &state, vm, &run.peer).await,
+        false => protecting::enable_one(parts, &protecting::usual_rule(&state, &run.peer), vm).await,
+    };
+    for some in unknown.chunks(protecting::AT_ONCE) {
+        join_all(some.iter().map(|vm| one(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
+    }
+    Ok(())
+}
+
+/// The plan as the other site sees it. That site does not know the `unknown` VMs, nor the disks of one that it is not sent.
+async fn rehearse(parts: &Parts, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
+    let mut known = for_request(run);
+    known.vms.retain(|row| !unknown.contains(&row.vm));
+    let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
+    if known.taking_part().next().is_some() {
+        let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < Level(5)) {
+            SiteRequest::Arrive { run: known, check: true }
+        } else {
+            let local = census(&parts.node).await.local.into_iter();
+            let unsent = local.filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
+            let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
+            // Rows fill the frame of a large run.
+            disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
+            SiteRequest::Rehearse(Form, known, disks)
+        };
+        plan = RunPlan { run: run.clone(), ..ask_for_plan(parts, &run.peer, asked).await? };
+    }
+    let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
+        true => format!("it replicates to {} again, which gets what differs", run.peer),
+        false => format!("{} has no copy of it, so it gets a first one, and new images there", run.peer),
+    };
+    plan.notes.extend(unknown.iter().map(|vm| (*vm, note(*vm))));
+    Ok(plan)
+}
+
+/// What keeps the VM of `row` from moving to `to`. One that is sent there counts as having its copy.
+pub(super) async fn blockers(parts: &Parts, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
+    let vm = state.vm(row.vm);
+    let known = |blockers| Prospect { has_old_copy: true, blockers };
+    let mut found = match (vm.promotion, vm.primary) {
+        (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
+        (_, Some(primary)) if primary.to == *to => {
+            known(failover::blockers(parts, row.vm, &FailoverAction::Planned.into()).await)
+        }
+        _ => rerouting::prospect(parts, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
+    };
+    if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
+        found.blockers.extend(known_everywhere(&parts.node, "another destination for a VM", Level(5)).err());
+        found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
+    }
+    // The run stops an old copy that runs.
+    found.blockers.retain(|blocker| blocker.code != "primary_runs");
+    found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
+    found
+}
+
+/// The request of a failback that is typed at home: `run` names the VMs, since the other site makes the plan.
+pub(super) fn from_home(state: &State, run: &SiteRun, selection: &Selection, check: bool) -> SiteRequest {
+    let own = related(state, &run.peer).into_iter().filter(|vm| vm.is_home);
+    let vms = own.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
+    SiteRequest::Failback { run: for_request(&SiteRun { vms, ..run.clone() }), check }
+}
+
+/// `home` wants its VMs back.
+pub(super) async fn called_home(parts: &Parts, home: &Fqdn, theirs: &SiteRun, check: bool) -> Result<RunPlan, Refusal> {
+    let state = parts.node.state();
+    if let Some((_, run)) = state.site.half(home, theirs.token).filter(|(_, run)| run.goal == Goal::Failback) {
+        // Its request has reached two nodes.
+        return Ok(RunPlan {
+            run: run.clone().bounded(),
+            notes: Vec::new(),
+            warnings: Vec::new(),
+            blockers: Vec::new(),
+        });
+    }
+    let homeward = Homeward { is_called: true, ..Homeward::default() };
+    let concerned = related(&state, home).into_iter().map(|vm| vm.id).chain(homeward.leaving(&state, home));
+    concerned.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
+    let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
+    let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
+    let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };
+    leave(parts, run, (&selection, &homeward), check).await.map(within_a_frame)
+}

@@ -1,0 +1,215 @@
+//! `site protect`: the rule that every VM is replicated, also those that come later.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::events::Happening;
+use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
+use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::message::control::LocalVm;
+use landfall_proto::model::{Frequency, Protection, SiteChange, VmSpec};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+use landfall_vm::launching::is_disk_of_guest;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::commands::{resolve_all, the_peer};
+use super::{RUNS_SINCE, commit, minutes, rerouting};
+use crate::decide::site;
+use crate::node::Node;
+use crate::node::levels::{check_frequency, known_everywhere};
+use crate::node::vm_side::TEST_VM;
+use crate::vms::actions::{reaching, relationships};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::{Census, census};
+
+/// Half a day of hourly points, unless the operator says otherwise.
+const POINTS: u8 = 12;
+/// The minutes after which a new VM is enabled: by then it is installed, or gone again.
+const NEW_MINUTES: u64 = 10;
+/// How long the nodes may take to claim the VMs before the command answers all the same.
+const CLAIM_WAIT: Duration = Duration::from_secs(3);
+/// How many VMs are enabled at a time.
+pub(super) const AT_ONCE: usize = 8;
+
+pub(super) fn shown(rule: &Protection) -> SiteRule {
+    SiteRule { to: rule.to.clone(), frequency_seconds: rule.frequency, recovery_points: rule.recovery_points }
+}
+
+/// The VMs of the nodes that answer which have no replica, by name.
+pub(super) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
+    among(&census(node).await, &node.state())
+}
+
+fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
+    let own = census.local.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
+    let mut vms: Vec<UnprotectedVm> = own
+        .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != TEST_VM))
+        .map(|local| UnprotectedVm {
+            uuid: local.vm.id,
+            name: local.vm.name.to_string(),
+            bytes: guest_bytes(&local.vm),
+            is_exempt: state.site.exempt.contains(&local.vm.id),
+            fault: local.fault.clone().filter(|fault| Code::of(fault) != Some(Code::NotMeasured)).map(Into::into),
+        })
+        .collect();
+    vms.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
+    vms
+}
+
+/// The rule that there is, or the usual one, for the site `to`.
+pub(super) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
+    let usual = Protection { to: to.clone(), frequency: Frequency::FiveMinutes, recovery_points: POINTS };
+    state.site.protection.clone().map_or(usual, |rule| Protection { to: to.clone(), ..rule })
+}
+
+/// Commits the rule, and enables the VMs that exist.
+pub async fn protect(parts: &Parts, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    known_everywhere(node, "`site protect`", RUNS_SINCE)?;
+    let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
+    let to = the_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
+    let mut rule = usual_rule(&state, &to);
+    rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
+    rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
+    check_frequency(node, &rule.to, rule.frequency)?;
+    let (except, census) = (resolve_all(node, &request.except).await?, census(node).await);
+    let mut vms = among(&census, &state);
+    vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
+    let mut stranded = if request.to.is_some() { stranded(parts, &state, &to) } else { Vec::new() };
+    stranded.retain(|vm| !except.contains(&vm.uuid));
+    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|one| one.uuid != **vm)).count() as u32;
+    vms.splice(..0, stranded);
+    refuse_past_limit(&state, &to, &mut vms);
+    if !request.dry_run {
+        for vm in except {
+            commit(node, SiteChange::Exempt(vm)).await?;
+        }
+        commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
+        enable_all(parts, &rule, &census, &mut vms).await;
+    }
+    let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
+    let no_way_home = state.permit(&to).err().map(|why| format!("after a failover the VMs could not come home: {why}"));
+    let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
+    let is_final = is_failed_over
+        .then(|| "the failovers become final. The VMs keep their home: `landfall site failback`".to_owned());
+    let warnings = no_way_home.into_iter().chain(is_final).collect();
+    Ok(SiteProtected { protection: shown(&rule), enabled, replicated, unprotected, warnings })
+}
+
+fn is_due(vm: &UnprotectedVm) -> bool {
+    !vm.is_exempt && vm.fault.is_none()
+}
+
+/// The VMs that run here, and are failed over from another site than `to` or replicate to one that is silent.
+fn stranded(parts: &Parts, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
+    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || parts.watch.silent_since(peer).is_some();
+    let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
+    let here = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
+    let is_stranded = |vm: &VmRecord<'_>| {
+        let peer = state.destination(vm.id).or(vm.peer());
+        peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(peer)))
+    };
+    let shown = |vm: &VmSpec| UnprotectedVm {
+        uuid: vm.id,
+        name: vm.name.to_string(),
+        bytes: guest_bytes(vm),
+        is_exempt: false,
+        fault: None,
+    };
+    here.filter(is_stranded).filter_map(|vm| vm.spec()).map(shown).collect()
+}
+
+fn guest_bytes(vm: &VmSpec) -> u64 {
+    let own = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    own.fold(0, |sum, disk| sum.saturating_add(disk.bytes))
+}
+
+/// Gives a fault to those of `vms` that one run could not start any more.
+fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
+    let most = site::run_limit(state, to);
+    let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
+    let refusal = Refusal::new(Class::Refused, "run_too_large", format!("one run with {to} takes {most} VMs"));
+    let refusal = refusal.remedy(site::past_limit(most));
+    for vm in vms.iter_mut().filter(|vm| is_due(vm)).skip(most.saturating_sub(sent)) {
+        vm.fault = Some(refusal.clone().into());
+    }
+}
+
+/// Enables those of `vms` that are due, and records why not. The nodes are asked for their VMs only once.
+async fn enable_all(parts: &Parts, rule: &Protection, census: &Census, vms: &mut [UnprotectedVm]) {
+    let node = &parts.node;
+    let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
+    let ports = match vms.iter().find(|vm| is_due(vm) && is_here(vm.uuid)) {
+        Some(vm) => reaching::check_data_ports(parts, &vm.uuid.into(), &rule.to).await,
+        None => Ok(()),
+    };
+    let one = async |vm: VmId| {
+        ports.clone().or_else(|closed| if is_here(vm) { Err(closed) } else { Ok(()) })?;
+        match node.state().has_vm_itself(vm) {
+            true => rerouting::reroute(parts, vm, &rule.to, false).await,
+            false => enable(parts, rule, vm, census.local.get(&vm)).await,
+        }
+    };
+    let mut due: Vec<_> = vms.iter_mut().filter(|vm| is_due(vm)).collect();
+    for some in due.chunks_mut(AT_ONCE) {
+        let done = join_all(some.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
+        some.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
+    }
+    // Until a node has claimed it, a VM is shown as if none had it.
+    let are_claimed =
+        |state: &Arc<State>| due.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()));
+    drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
+}
+
+pub(super) async fn enable_one(parts: &Parts, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
+    reaching::check_data_ports(parts, &vm.into(), &rule.to).await?;
+    Box::pin(enable(parts, rule, vm, None)).await
+}
+
+/// Enables `vm`, which may have been `found` on a node, with the points and exclusions that it has had before.
+async fn enable(
+    parts: &Parts,
+    rule: &Protection,
+    vm: VmId,
+    found: Option<&(NodeName, LocalVm)>,
+) -> Result<(), Refusal> {
+    let former = parts.node.state().former_options(vm).cloned();
+    let points = former.as_ref().map_or(0, |former| former.recovery_points).max(rule.recovery_points);
+    let mut request = rerouting::request(&rule.to, rule.frequency, points)?;
+    let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
+        Some(found) => found.clone(),
+        None => relationships::measured(&parts.node, &vm.into(), vm, &request).await?,
+    };
+    request.exclude = former.map(|former| former.excluded).unwrap_or_default();
+    request.exclude.retain(|target| local.vm.disks.iter().any(|disk| disk.target == *target));
+    relationships::begin(parts, &host, &local, &request).await.map(drop)
+}
+
+/// Enables new VMs under the rule, while this node is the owner. One that is refused is tried again as if it were new.
+pub(super) async fn protect_new_vms(parts: &Parts) {
+    let (node, mut seen) = (&parts.node, BTreeMap::new());
+    loop {
+        drop(node.consensus.watch_state().wait_for(|state| state.site.protection.is_some()).await);
+        node.owning().await;
+        let mut vms = unprotected(node).await;
+        let state = node.state();
+        state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
+        seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
+        for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
+            let (state, since) = (node.state(), seen.entry(vm.uuid).or_insert_with(Instant::now));
+            let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
+            let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
+            *since = Instant::now();
+            if let Err(refusal) = enable_one(parts, rule, vm.uuid).await {
+                node.events.record(
+                    Happening::warning("vm_unprotected", format!("{} gets no replica: {refusal}", vm.name)).vm(vm.uuid),
+                );
+            }
+        }
+        sleep(minutes(node, 1)).await;
+    }
+}

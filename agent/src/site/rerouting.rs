@@ -1,0 +1,97 @@
+//! Gives a VM that runs here another destination. That site has an old copy of it, a replica from before, or nothing.
+
+use std::time::Duration;
+
+use landfall_api::shapes::vm::VmEnable;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::{HistoryStep, OldCopy};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::NO_PRIMARY;
+
+use super::ask_peer;
+use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::node::levels::known_everywhere;
+use crate::node::question;
+use crate::vms::actions::{placing, resolving};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::name;
+use crate::vms::status::places;
+
+/// How long the other site may take: it asks the node that has the old copy.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// What a site says to keeping the replica of a VM that is not sent to it.
+pub(super) struct Prospect {
+    /// Whether it has an old copy, which becomes the replica.
+    pub(super) has_old_copy: bool,
+    pub(super) blockers: Vec<Refusal>,
+}
+
+/// Asks `to` to keep the replica instead of its `old` copy; with `check` only whether it would.
+async fn ask(parts: &Parts, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
+    let asked = question::reverse(vm, old.back, old.parent, check);
+    let mut blockers = ask_peer(&parts.node, &old.site, &asked, DEADLINE).await?;
+    let has_old_copy = blockers.iter().all(|one| one.code != NO_PRIMARY);
+    blockers.retain(|one| one.code != NO_PRIMARY);
+    Ok(Prospect { has_old_copy, blockers })
+}
+
+pub(super) async fn prospect(parts: &Parts, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
+    match state.old_copy_at(vm, to) {
+        Some(old) => ask(parts, vm, &old, true).await,
+        None => Ok(Prospect { has_old_copy: false, blockers: Vec::new() }),
+    }
+}
+
+/// Has `to` keep a replica of `vm`, which may be there already. Nothing is sent yet.
+pub(super) async fn place(parts: &Parts, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
+    let record = state.vm(vm);
+    let of_primary = record.primary.map(|one| (&one.vm, one.frequency, one.recovery_points, one.sender));
+    let of_replica = record.replica.map(|one| (&one.vm, one.frequency, one.recovery_points, Some(one.holder)));
+    let (spec, frequency, points, host) =
+        of_primary.or(of_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let images = match host {
+        Some(host) => places::images(parts, &name(state, host), vm).await,
+        None => Vec::new(),
+    };
+    placing::place(parts, &request(to, frequency, points)?, spec, &images).await.map(drop)
+}
+
+/// A request for replication without further options.
+pub(super) fn request(to: &Fqdn, frequency: landfall_proto::model::Frequency, points: u8) -> Result<VmEnable, Refusal> {
+    Ok(VmEnable {
+        to: to.clone(),
+        frequency_seconds: frequency,
+        recovery_points: u64::from(points).try_into()?,
+        start_at: None,
+        limit: None,
+        exclude: Vec::new(),
+        take_over: false,
+        untracked: false,
+        decrypted: false,
+        wait_seconds: None,
+    })
+}
+
+/// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
+pub(super) async fn reroute(parts: &Parts, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
+    let (node, state) = (&parts.node, parts.node.state());
+    known_everywhere(node, "another destination for a VM", HISTORY_SINCE)?;
+    let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
+    state.check_history(vm, &step)?;
+    let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
+    if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
+        if is_home && old.back.branch {
+            let given_up = resolving::give_up_at(parts, peer, vm, (old.back.id, old.parent, old.back.point)).await;
+            given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+        }
+        let Prospect { has_old_copy, blockers } = ask(parts, vm, &old, false).await?;
+        blockers.into_iter().next().map_or(Ok(()), Err)?;
+        is_kept |= has_old_copy;
+    }
+    if !is_kept {
+        place(parts, &state, vm, to).await?;
+    }
+    node.proposer.commit(command_of(vm, step)).await.map(drop)
+}

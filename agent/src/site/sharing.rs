@@ -1,0 +1,139 @@
+//! The owner passes on to each peer what it must know before the night, and finds the VMs that are gone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::id::{Fqdn, VmId, VmName};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::SiteRequest;
+use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
+use landfall_store::State;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use super::{ask_peer, commit, is_new_enough, minutes, protecting};
+use crate::decide::vms::verb::HISTORY_SINCE;
+use crate::node::answers::fits;
+use crate::node::{Node, question};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::absent;
+
+/// How often a change is looked for.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the other site may take.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// After so long everything is sent again.
+const REFRESH: Duration = Duration::from_secs(3600);
+
+/// This site's VMs without a replica.
+#[derive(Default)]
+struct Unprotected {
+    /// As many of their names as a request takes.
+    names: Vec<VmName>,
+    /// How many of them are not exempt.
+    unexempt: u32,
+}
+
+async fn count_unprotected(node: &Node) -> Unprotected {
+    let all = protecting::unprotected(node).await;
+    let mut names: Vec<VmName> = all.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
+    names.truncate(fits(&names));
+    Unprotected { names, unexempt: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
+}
+
+/// Commits which VMs no node has any more. While a node is silent, nothing changes.
+async fn record_gone(node: &Node, state: &State) {
+    let left: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
+    let is_open = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
+    if let Some(site) = state.cap().filter(|_| state.level >= HISTORY_SINCE && left.iter().any(is_open))
+        && let Some(mut gone) = absent(node, &left).await.filter(|gone| gone.iter().any(is_open))
+    {
+        gone.truncate(fits(&gone));
+        drop(commit(node, SiteChange::Gone(Form, site.clone(), gone)).await);
+    }
+}
+
+/// `all` in requests that fit into a frame.
+fn in_parts<T: Serialize>(mut all: Vec<T>, request: fn(Vec<T>) -> SiteRequest) -> impl Iterator<Item = SiteRequest> {
+    std::iter::from_fn(move || (!all.is_empty()).then(|| request(all.drain(..fits(&all).max(1)).collect())))
+}
+
+/// All that `peer` is to know, in requests that fit into a frame.
+fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
+    let sent = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
+    let plans: Vec<(VmId, VmPlan)> = sent().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
+    let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
+    let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
+    let mut news = Vec::from_iter(sent().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
+    if sent().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= HISTORY_SINCE) {
+        let those = |are: &dyn Fn(VmId) -> bool| {
+            let mut vms: Vec<VmId> = sent().filter(|vm| are(*vm)).collect();
+            vms.truncate(fits(&vms));
+            vms
+        };
+        news.push(SiteRequest::Unexempt(Form, unprotected.unexempt));
+        news.push(SiteRequest::Gone(Form, those(&|vm| state.gone_since(vm).is_some())));
+        news.push(SiteRequest::Stuck(Form, those(&|vm| state.site.stuck.contains(&vm))));
+        let provenances = sent().filter_map(|vm| state.provenance(vm)).collect();
+        news.extend(in_parts(provenances, |some| SiteRequest::Provenances(Form, some)));
+    }
+    news.extend(in_parts(plans, SiteRequest::Plans).chain(in_parts(proofs, SiteRequest::Proofs)));
+    news
+}
+
+/// Sends each peer what has changed, and hourly all of it, while this node is the owner.
+pub(super) async fn share(parts: &Parts) {
+    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
+    let (mut sent, mut since) = (BTreeMap::<Fqdn, Vec<SiteRequest>>::new(), Instant::now());
+    let mut unprotected = Unprotected::default();
+    let mut counted = None::<(Instant, usize)>;
+    let mut seen = None;
+    loop {
+        rhythm.tick().await;
+        node.owning().await;
+        let state = node.state();
+        let is_fresh =
+            counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
+        if is_fresh && seen == Some(state.applied) {
+            continue;
+        }
+        if !is_fresh && !state.primaries.is_empty() {
+            unprotected = count_unprotected(node).await;
+        }
+        record_gone(node, &state).await;
+        counted = counted.filter(|_| is_fresh).or(Some((Instant::now(), state.primaries.len())));
+        if since.elapsed() >= REFRESH {
+            (sent, since) = (BTreeMap::new(), Instant::now());
+        }
+        let peers = state.peers.keys().filter(|peer| is_new_enough(node, peer));
+        let asks: Vec<_> = peers
+            .map(|peer| send(node, peer, news(&state, peer, &unprotected), sent.remove(peer).unwrap_or_default()))
+            .collect();
+        let outcomes = join_all(asks).await;
+        seen = outcomes.iter().all(|(_, _, is_whole)| *is_whole).then_some(state.applied);
+        sent = outcomes.into_iter().map(|(peer, has, _)| (peer.clone(), has)).collect();
+        if seen.is_none() {
+            sleep(DEADLINE).await;
+        }
+    }
+}
+
+/// Returns what the peer has of `news` afterwards, and whether that is all.
+async fn send<'a>(
+    node: &Node,
+    peer: &'a Fqdn,
+    news: Vec<SiteRequest>,
+    had: Vec<SiteRequest>,
+) -> (&'a Fqdn, Vec<SiteRequest>, bool) {
+    let mut has = Vec::new();
+    for request in news {
+        if !had.contains(&request)
+            && ask_peer(node, peer, &question::site_done(request.clone()), DEADLINE).await.is_err()
+        {
+            return (peer, has, false);
+        }
+        has.push(request);
+    }
+    (peer, has, true)
+}

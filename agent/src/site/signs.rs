@@ -1,0 +1,154 @@
+//! What this node sees of the VMs of a run, and asking their guests whether they have booted.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::message::site::{GuestSigns, Signs};
+use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
+use landfall_store::State;
+use landfall_vm::service::VmState;
+use landfall_vm::site::{Guest, GuestQuestion};
+use tokio::time::{Instant, sleep};
+
+use super::{minutes, screens};
+use crate::decide::failover::network::planned;
+use crate::decide::site::run::node_of;
+use crate::failover::test_vm;
+use crate::vms::parts::Parts;
+
+/// How often a guest is asked.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// The ports that prove a boot if neither a port is named nor a guest agent answers.
+const USUAL_PORTS: [u16; 5] = [22, 80, 443, 445, 3389];
+
+/// The VM that the VM service runs for a row.
+fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
+    row.progress.failover.filter(|_| run.goal == Goal::Drill).map_or(row.vm, test_vm)
+}
+
+/// What this node sees of `vm`.
+pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
+    let state = parts.node.state();
+    let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
+    let (figures, sender) = (parts.node.runs.lock().get(&vm).cloned().unwrap_or_default(), parts.senders.figures(vm));
+    let runs = |report: &landfall_vm::service::VmReport| {
+        report.vm.id == running_vm(run, row) && report.state == VmState::Running
+    };
+    let guest = row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned());
+    Signs {
+        step: figures.step,
+        running: parts.node.vms.vms().map(|reports| reports.iter().any(runs)),
+        is_sent: sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some() && sender.fault.is_none()),
+        fault: figures.fault.or(sender.and_then(|sender| sender.fault)),
+        guest: guest.unwrap_or_default(),
+        ..parts.failover.home_signs(vm)
+    }
+}
+
+fn of_agent(guest: &Guest) -> GuestSigns {
+    match guest.system.as_deref() {
+        Some("") => GuestSigns::Answers("guest agent".to_owned()),
+        Some(system) => GuestSigns::Answers(format!("guest agent: {system}")),
+        None if guest.has_agent => GuestSigns::Silent("guest agent".to_owned()),
+        None => GuestSigns::Unaskable,
+    }
+}
+
+/// What the guest agent of the test of `vm` says. That test is on no network.
+pub(super) async fn of_test(parts: &Parts, vm: VmId) -> Result<GuestSigns, Refusal> {
+    let id =
+        parts.node.state().vm(vm).test.map(|test| test.id).ok_or_else(|| crate::decide::vms::verb::no_failover(vm))?;
+    Ok(of_agent(&parts.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
+}
+
+/// The rows whose VMs boot on this node, by their failovers.
+fn booting(state: &State, parts: &Parts) -> Vec<(PromotionId, VmId)> {
+    let rows = state
+        .site
+        .active()
+        .filter(|(_, run)| run.arrives)
+        .flat_map(|(_, run)| run.vms.iter().map(move |row| (run, row)));
+    let here = rows
+        .filter(|(run, row)| row.progress.step == RunStep::Booting && node_of(state, run, row) == Some(parts.node.me));
+    here.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
+}
+
+/// Asks the guest of each VM that boots here for a run.
+pub(super) async fn ask_guests(parts: &Parts) {
+    let mut states = parts.node.consensus.watch_state();
+    let is_new = |(id, _): &(PromotionId, VmId)| !parts.watch.lock().guests.contains_key(id);
+    while states.wait_for(|state| booting(state, parts).iter().any(is_new)).await.is_ok() {
+        for (id, vm) in booting(&parts.node.state(), parts).into_iter().filter(is_new) {
+            parts.watch.lock().guests.insert(id, GuestSigns::Unknown);
+            let own = parts.clone();
+            parts.node.tasks.spawn(async move {
+                follow(&own, id, vm).await;
+                own.watch.lock().guests.remove(&id);
+            });
+        }
+    }
+}
+
+async fn follow(parts: &Parts, id: PromotionId, vm: VmId) {
+    let node = &parts.node;
+    let (mut pictured, mut open_since, mut has_answered) = (None::<Instant>, None, false);
+    loop {
+        let state = node.state();
+        let is_it =
+            |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
+        let Some((run, row)) = state.site.run_of(vm).filter(is_it) else { return };
+        if let Some(signs) = ask(parts, &state, (run, row), &mut open_since, has_answered).await {
+            has_answered = matches!(signs, GuestSigns::Answers(_));
+            // The picture comes first, because the answer may end the VM.
+            if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
+                screens::take(node, run.token, vm, running_vm(run, row)).await;
+                pictured = Some(Instant::now());
+            }
+            parts.watch.lock().guests.insert(id, signs);
+        }
+        sleep(ASK_INTERVAL).await;
+    }
+}
+
+/// `open_since` is when one of the usual ports was first found open.
+async fn ask(
+    parts: &Parts,
+    state: &State,
+    (run, row): (&SiteRun, &RunVm),
+    open_since: &mut Option<Instant>,
+    has_answered: bool,
+) -> Option<GuestSigns> {
+    let service = parts.node.vms.service().ok().filter(|_| !has_answered)?;
+    let probe = |ports: &[u16]| parts.failover.test_networks.probe(run.token, row.vm, ports);
+    if let Some((port, open)) = row.boot.port.and_then(|port| Some((port, probe(&[port])?))) {
+        return Some(GuestSigns::of_port(port, open.is_some()));
+    }
+    let port = row.boot.port.filter(|_| run.goal != Goal::Drill);
+    let asked = GuestQuestion { port, expected: expected(state, row.vm), ..GuestQuestion::default() };
+    let guest = service.guest(running_vm(run, row), &asked).await.ok()?;
+    if let Some((port, is_open)) = port.zip(guest.is_open) {
+        return Some(GuestSigns::of_port(port, is_open));
+    }
+    Some(match (of_agent(&guest), probe(&USUAL_PORTS)) {
+        (agent @ GuestSigns::Answers(_), _) => agent,
+        // The agent says more, and mostly starts a little later.
+        (_, Some(Some(port)))
+            if !guest.has_agent || open_since.get_or_insert_with(Instant::now).elapsed() >= minutes(&parts.node, 1) =>
+        {
+            GuestSigns::of_port(port, true)
+        }
+        (GuestSigns::Unaskable, Some(_)) => GuestSigns::Silent("the usual ports".to_owned()),
+        (agent, _) => agent,
+    })
+}
+
+/// The addresses that a VM may have here: those of its failover, and those that it had.
+fn expected(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
+    let plans = state.replicas.get(&vm).map(|replica| planned(state, replica)).unwrap_or_default();
+    let given = plans.iter().flat_map(|plan| plan.brought_up().network.addresses);
+    let given = given.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
+    let seen = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
+    given.chain(seen.flat_map(|adapter| adapter.addresses.clone())).collect()
+}

@@ -1,0 +1,304 @@
+//! The plan of a failover or a drill: each VM's point and node, and which VMs take no part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
+use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use tokio::time::Instant;
+
+use super::large::in_turns;
+use super::{ask_node, ask_peer, room};
+use crate::decide::keep::dating;
+use crate::decide::site;
+use crate::decide::site::capacity;
+use crate::decide::site::run::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
+use crate::decide::vms::verb::runs_from_later;
+use crate::node::{heard, question, sight};
+use crate::vms::actions::failover;
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::{copies, name};
+use crate::vms::status::history;
+
+/// How long the VMs' own site may take to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Which VMs an operator has named.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Selection {
+    /// All if it is empty.
+    pub(super) only: Vec<VmId>,
+    pub(super) except: Vec<VmId>,
+}
+
+impl Selection {
+    /// The row of a VM that waits, or is left out on request.
+    pub(super) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
+        let mut row =
+            RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
+        if self.except.contains(&vm.id) || !(self.only.is_empty() || self.only.contains(&vm.id)) {
+            leave_out(&mut row, Refusal::new(Class::Refused, EXCEPTED, "on request"));
+        }
+        row
+    }
+}
+
+pub(super) fn leave_out(row: &mut RunVm, why: Refusal) {
+    (row.progress.step, row.progress.fault) = (RunStep::LeftOut, Some(why));
+}
+
+pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
+    let message = before
+        .map_or("it has no recovery point yet".to_owned(), |time| format!("it has no point from before {}", Utc(time)));
+    Refusal::new(Class::Refused, "no_point", message).remedy("`landfall point list VM` shows its points")
+}
+
+/// The points of a replica, from its other copy if its holder does not answer.
+async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+    if !state.replicas.contains(&replica.vm.id) {
+        let mut found = history::former(parts, replica.vm.id).await.into_iter();
+        return Ok(found
+            .find(|(former, _)| former.holder == replica.holder)
+            .map(|(_, points)| points)
+            .unwrap_or_default());
+    }
+    match release::holder_of(parts, state, replica).await {
+        Ok(holder) => Ok(holder.points),
+        Err(silent) => copies(parts, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
+    }
+}
+
+/// The newest point of `replica` that was here by `before`, and whose number is at most `up_to`.
+pub(super) async fn point_of(
+    parts: &Parts,
+    state: &State,
+    replica: &Replica,
+    before: Option<UnixMillis>,
+    up_to: Option<u64>,
+) -> Result<Option<Point>, Refusal> {
+    let (vm, mut points) = (replica.vm.id, points(parts, state, replica).await?);
+    points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
+    let seen = async {
+        match ask_node(parts, replica.holder, MemberRequest::SeenBy(Form, vm, before?), DEADLINE).await {
+            Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
+            _ => None,
+        }
+    };
+    Ok(dating::newest_before(state, vm, &points, before, seen.await).cloned())
+}
+
+/// Where the points of `vm` lie: its replica, or else the first former one.
+pub(super) async fn source(parts: &Parts, state: &State, vm: VmId) -> Option<Replica> {
+    match state.replicas.get(&vm) {
+        Some(replica) if state.has_vm_itself(vm) => {
+            Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
+        }
+        Some(replica) => Some(replica.clone()),
+        None => history::former(parts, vm).await.into_iter().next().map(|(former, _)| former),
+    }
+}
+
+/// Fills in the VMs of `run`. With `--before` these include the other site's VMs that have moved here.
+pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, overcommit: bool) -> RunPlan {
+    let state = parts.node.state();
+    let has_moved =
+        |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
+    let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
+    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(parts, &state, *vm));
+    let mut replicas: Vec<Replica> = in_turns(sources.collect()).await.into_iter().flatten().collect();
+    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
+    let mut rows =
+        in_turns(replicas.iter().map(|replica| row(parts, &state, &run, replica, selection)).collect()).await;
+    let warnings = cut(&state, &mut rows).into_iter().collect();
+    let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
+    if plan.run.goal == Goal::Failover {
+        ask_own_site(parts, &state, &mut plan).await;
+        let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
+        let note = "it is at this site already: it is stopped first, and what it has written stays as a branch";
+        plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
+    }
+    // A VM that is here already stays where it is, and only a drill needs memory for it once more.
+    replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
+    give_nodes_of(parts, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    plan.warnings.extend(short_room(parts).await);
+    if plan.run.taking_part().next().is_none() {
+        let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
+        let none =
+            Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {}", plan.run.peer));
+        plan.blockers.push(match first {
+            Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
+            None => none.remedy("run the command at the site that keeps the replicas"),
+        });
+    }
+    plan
+}
+
+/// Keeps as many `rows` as a run takes, and says so: at night a part is better than a refusal.
+fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
+    let most = SiteRun::vms_max(state.level);
+    if rows.len() > most {
+        rows.retain(|row| row.progress.step != RunStep::LeftOut && !state.vm(row.vm).is_failed_over());
+    }
+    let more = rows.len().checked_sub(most).filter(|more| *more > 0)?;
+    rows.truncate(most);
+    Some(format!("A run takes {most} VMs. After a failover, the same command starts {more} more."))
+}
+
+async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
+    let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
+    let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
+    let deleted = site::deleted(state, replica, before.unwrap_or(run.begun_at), parts.node.config.testing.day_ms());
+    match (vm.promotion, state.site.ended.get(&vm.id)) {
+        _ if row.progress.step == RunStep::LeftOut => {}
+        (Some(_), _) if run.goal == Goal::Drill && before.is_none() => {
+            let why = refused("failed_over", "it is failed over".to_owned());
+            leave_out(&mut row, why.remedy("--before drills one of its older points"));
+        }
+        (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
+            row.progress.point = Some(promotion.point);
+            row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
+        }
+        (_, Some(at)) if before.is_none() => {
+            let why = refused("replication_ended", format!("its site has ended its replication at {}", Utc(*at)));
+            leave_out(&mut row, why.remedy("--before starts it from a kept point"));
+        }
+        _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
+        _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
+        // Without an answer it waits for its node.
+        _ => match point_of(parts, state, replica, before, None).await {
+            Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
+                match going_back(parts, state, run, vm.id, point).await {
+                    Ok(point) => take(state, &mut row, &point),
+                    Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
+                }
+            }
+            Ok(Some(point)) => choose(parts, state, &mut row, &point),
+            Ok(None) => leave_out(&mut row, no_point(before)),
+            Err(silent) => row.progress.obstacle = Some((silent, run.begun_at)),
+        },
+    }
+    row
+}
+
+/// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
+fn choose(parts: &Parts, state: &State, row: &mut RunVm, point: &Point) {
+    let taken_at = dating::instant(state, row.vm, point);
+    let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
+    let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= parts.node.config.testing.day_ms();
+    if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
+        let why = Refusal::new(Class::Refused, "stays_off", format!("it last ran on {:.10}", Utc(since).to_string()));
+        leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
+        row.progress.stays_off = true;
+    } else {
+        take(state, row, point);
+    }
+}
+
+fn take(state: &State, row: &mut RunVm, point: &Point) {
+    row.progress.point = Some(dating::name_of(point));
+    row.progress.taken_at = Some(dating::instant(state, row.vm, point));
+}
+
+/// The point of a VM that is at this site already. To leave it out would report success while its bad data runs on.
+async fn going_back(
+    parts: &Parts,
+    state: &State,
+    run: &SiteRun,
+    vm: VmId,
+    point: Option<Point>,
+) -> Result<Point, Refusal> {
+    let point = point.ok_or_else(|| no_point(run.options.before))?;
+    if !stops_first(state, vm, point.sequence) {
+        return Ok(point);
+    }
+    if !may_go_back(state, run, vm) {
+        return Err(runs_from_later(state, vm, point.sequence));
+    }
+    let request = FailoverRequest { point: Some(point.sequence), force: true, ..FailoverAction::Unplanned.into() };
+    failover::blockers(parts, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
+}
+
+/// Whether `vm` is at this site with a later content than that of the point `sequence`.
+fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
+    state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
+}
+
+/// Short room only warns: a VM that can write little is better than none.
+pub(super) async fn short_room(parts: &Parts) -> Vec<String> {
+    room::findings(parts).await.into_iter().map(|short| format!("{}: {}", short.message, short.remedy)).collect()
+}
+
+/// Leaves out the VMs that would run twice.
+async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
+    let (node, site, asked_at) = (&parts.node, plan.run.peer.clone(), Instant::now());
+    let planned = format!("`landfall site failover {site}` there moves them without loss; with --force they run twice");
+    if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
+        let since = parts
+            .watch
+            .silent_since(&site)
+            .map_or("does not answer".to_owned(), |since| format!("has been silent since {}", Utc(since)));
+        plan.warnings.push(format!("{site} {since}. If only the line is down, these VMs will run twice."));
+        if !plan.run.options.force && heard::is_heard(node, &site, asked_at).await {
+            let message = format!("{site} cannot be asked, but it has just sent to this site: its VMs may run there");
+            plan.blockers.push(Refusal::new(Class::Refused, "primary_heard", message).remedy(planned));
+        }
+        return;
+    }
+    let (site, force) = (&site, plan.run.options.force);
+    let waiting =
+        plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
+    let asked = waiting.map(|row| async { (ask_peer(node, site, &question::runs(row.vm), DEADLINE).await, row) });
+    for (runs, row) in in_turns(asked.collect()).await {
+        let note = match runs {
+            Ok(Some(true)) if !force => {
+                leave_out(
+                    row,
+                    Refusal::new(Class::Refused, "primary_runs", format!("it runs at {site}")).remedy(&planned),
+                );
+                continue;
+            }
+            Ok(Some(true)) => format!("it runs at {site}: it will run twice"),
+            Ok(Some(false)) => format!("it is off at {site}, which answers: a planned failover would lose nothing"),
+            _ => format!("{site} answers, but cannot say whether it runs"),
+        };
+        plan.notes.push((row.vm, note));
+    }
+}
+
+/// Gives each VM that has a replica here its node. One that fits nowhere fails, unless memory is to be overcommitted.
+pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan, overcommit: bool) {
+    give_nodes_of(parts, state, plan, overcommit, |vm| state.replicas.get(&vm));
+}
+
+fn give_nodes_of<'a>(
+    parts: &Parts,
+    state: &'a State,
+    plan: &mut RunPlan,
+    overcommit: bool,
+    replica: impl Fn(VmId) -> Option<&'a Replica>,
+) {
+    let offers = sight::offers(&parts.node);
+    let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
+    let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
+    let fit = capacity::fit(state, replicas, &offers);
+    for row in &mut plan.run.vms {
+        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
+        if fit.left_over.contains(&row.vm) && !overcommit {
+            let short = Refusal::new(Class::Refused, NO_MEMORY, "no node with a copy of it has the memory left");
+            let remedy = "stop other VMs here, or leave some out with --except; --overcommit starts it all the same";
+            (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
+        }
+    }
+    let crowded = fit
+        .crowded(&offers)
+        .map(|(member, count)| format!("{} would run {count} virtual processors, and be slow.", name(state, member)));
+    plan.warnings.extend(crowded);
+}

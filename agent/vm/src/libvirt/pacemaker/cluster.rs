@@ -1,0 +1,157 @@
+//! Pacemaker's resources that are VMs, as its own programs tell and change them.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Refusal};
+use roxmltree::{Document, Node};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::aside::aside;
+use crate::libvirt::domain::Domain;
+use crate::xml::child;
+
+/// How long one of its programs may take.
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// A resource of the agent `VirtualDomain`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resource {
+    /// Its name in Pacemaker.
+    pub id: String,
+    /// The file from which the VM is created.
+    pub file: String,
+    /// The parameter by which a stop is no shutdown, if it has one.
+    pub odd_stop: Option<&'static str>,
+    /// Whether Pacemaker starts and stops it: not in maintenance.
+    pub is_managed: bool,
+    /// Whether it is to be off.
+    pub is_disabled: bool,
+    /// Whether it runs on this host, and on another.
+    pub is_here: bool,
+    pub is_elsewhere: bool,
+}
+
+/// Each resource with the VM that its file describes. Empty on a host without Pacemaker, or where that does not run.
+pub(super) async fn resources() -> BTreeMap<VmId, (Resource, Domain)> {
+    let asked = async {
+        let configured = run("cibadmin", &["--query", "--scope", "resources"]).await.ok()?;
+        configured.contains("VirtualDomain").then_some(())?;
+        let status = run("crm_mon", &["--output-as=xml", "--inactive"]).await.ok()?;
+        parse(&configured, &status, run("crm_node", &["--name"]).await.ok()?.trim())
+    };
+    let described = |resource: Resource| {
+        let domain = Domain::parse(&std::fs::read_to_string(&resource.file).ok()?).ok()?;
+        Some((domain.id, (resource, domain)))
+    };
+    let Some(found) = asked.await else { return BTreeMap::new() };
+    aside(move || found.into_iter().filter_map(described).collect()).await.unwrap_or_default()
+}
+
+fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
+    let [configured, status] = [configured, status].map(|xml| Document::parse(xml).ok());
+    let (configured, status) = configured.zip(status)?;
+    let states = child(status.root_element(), "resources")?.descendants().filter(|node| node.has_tag_name("resource"));
+    let states: BTreeMap<&str, Node<'_, '_>> = states.filter_map(|node| Some((node.attribute("id")?, node))).collect();
+    let resource = |primitive: Node<'_, '_>| {
+        let parameter = |name: &str| {
+            let sets = primitive.children().filter(|node| node.has_tag_name("instance_attributes"));
+            sets.flat_map(|set| set.children()).find(|pair| pair.attribute("name") == Some(name))?.attribute("value")
+        };
+        let is_set = |name: &&str| {
+            parameter(name).is_some_and(|value| !["", "0", "false", "no", "off"].contains(&&*value.to_lowercase()))
+        };
+        let id = primitive.attribute("id")?;
+        let state = states.get(id)?;
+        let hosts = || state.children().filter_map(|node| node.attribute("name"));
+        Some(Resource {
+            id: id.to_owned(),
+            file: parameter("config")?.to_owned(),
+            odd_stop: ["force_stop", "snapshot", "backingfile"].into_iter().find(is_set),
+            is_managed: state.attribute("managed") == Some("true"),
+            is_disabled: state.attribute("target_role").is_some_and(|role| role.eq_ignore_ascii_case("stopped")),
+            is_here: hosts().any(|host| host == me),
+            is_elsewhere: hosts().any(|host| host != me),
+        })
+    };
+    let is_vm = |node: &Node<'_, '_>| node.has_tag_name("primitive") && node.attribute("type") == Some("VirtualDomain");
+    Some(configured.descendants().filter(is_vm).filter_map(resource).collect())
+}
+
+impl Resource {
+    /// Whether Landfall stops and starts the VM through it.
+    pub(super) fn is_usable(&self) -> bool {
+        self.is_managed && self.odd_stop.is_none()
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.is_here || self.is_elsewhere
+    }
+
+    /// Has Pacemaker start the VM, or stop it.
+    pub(super) async fn enable(&self, is_enabled: bool) -> Result<(), Refusal> {
+        self.meta(&["--set-parameter", "target-role", "-v", if is_enabled { "Started" } else { "Stopped" }]).await
+    }
+
+    /// Has Pacemaker leave the VM alone, or no longer.
+    pub(super) async fn manage(&self, is_managed: bool) -> Result<(), Refusal> {
+        match is_managed {
+            true => self.meta(&["--delete-parameter", "is-managed"]).await,
+            false => self.meta(&["--set-parameter", "is-managed", "-v", "false"]).await,
+        }
+    }
+
+    /// Has Pacemaker forget its failures, and look where it runs.
+    pub(super) async fn refresh(&self) -> Result<(), Refusal> {
+        self.change(&["--refresh", "--force"]).await
+    }
+
+    async fn meta(&self, words: &[&str]) -> Result<(), Refusal> {
+        // Without `--force` it would change the whole group that the resource is in.
+        self.change(&[&["--meta", "--force"], words].concat()).await
+    }
+
+    async fn change(&self, words: &[&str]) -> Result<(), Refusal> {
+        run("crm_resource", &[&["--resource", &self.id], words].concat()).await.map(drop).map_err(|said| {
+            let message = format!("Pacemaker does not take a change of its resource {}: {said}", self.id);
+            Refusal::new(Class::Failed, "pacemaker_failed", message).remedy("`crm_mon -1rf` shows the cluster's state")
+        })
+    }
+}
+
+async fn run(program: &str, words: &[&str]) -> Result<String, String> {
+    let mut command = Command::new(program);
+    command.args(words).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+    let late = |_| format!("{program} gave no answer within {} s", DEADLINE.as_secs());
+    let output = timeout(DEADLINE, command.output()).await.map_err(late)?.map_err(|error| error.to_string())?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        false => Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', ": ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_is_found_in_a_group_too_and_one_that_is_saved_at_a_stop_is_not_used() {
+        let vm = |id, more| {
+            format!(
+                "<primitive id='{id}' type='VirtualDomain'><instance_attributes><nvpair name='config' value='/{id}'/>\
+                 {more}</instance_attributes></primitive>"
+            )
+        };
+        let db = vm("db", "<nvpair name='force_stop' value='False'/>");
+        let web = vm("web", "<nvpair name='snapshot' value='/states'/>");
+        let configured = format!("<resources><group><primitive id='ip' type='IPaddr2'/>{db}</group>{web}</resources>");
+        let status = "<r><resources><group><resource id='ip'/><resource id='db' managed='true'><node name='p2'/>\
+                      </resource></group><resource id='web' managed='true' target_role='stopped'/></resources></r>";
+        let [db, web] = <[Resource; 2]>::try_from(parse(&configured, status, "p1").unwrap()).unwrap();
+        assert!(db.is_usable() && db.is_elsewhere && !db.is_here && !db.is_disabled && db.file == "/db");
+        assert!(!web.is_usable() && !web.is_active() && web.is_disabled);
+    }
+}

@@ -1,0 +1,130 @@
+//! The tasks that keep the service's answers true.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::Refusal;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use super::catalog::POLL_EVERY;
+use super::guard::end_leftover;
+use super::replicas::hook::forget_readers;
+use super::service::Inner;
+use super::virsh::Failure;
+use super::{guest, health};
+use crate::instant::Note;
+use crate::retired::REPLICAS;
+use crate::vm_path::location;
+
+/// How often it is checked whether this host can do what the service needs, where it could.
+const HEALTH_EVERY: Duration = Duration::from_secs(60);
+
+/// Starts them.
+pub(super) fn start(inner: &Arc<Inner>) -> Vec<AbortHandle> {
+    let tasks = [
+        tokio::spawn(events(inner.clone())),
+        tokio::spawn(poll_forever(inner.clone())),
+        tokio::spawn(check_forever(inner.clone())),
+        tokio::spawn(probe_forever(inner.clone())),
+        tokio::spawn(follow_pacemaker(inner.clone())),
+    ];
+    tasks.map(|task| task.abort_handle()).into()
+}
+
+impl Inner {
+    /// Ends the jobs that an earlier service left open and its guard could not end, and removes their files.
+    async fn end_leftovers(&self) -> Result<(), Failure> {
+        let used = end_leftover(&self.host.virsh).await?;
+        self.host.scratch.sweep(&used);
+        forget_readers(&self.host.private.join(REPLICAS));
+        Ok(())
+    }
+
+    pub(super) async fn poll(&self) {
+        if let Err(refusal) = self.catalog.poll(&self.host).await {
+            self.blame(Some(refusal));
+        }
+    }
+
+    async fn check(&self) {
+        self.blame(health::check(&self.host).await.err());
+    }
+
+    /// Takes over why this host cannot do what is needed; said once, not each time.
+    fn blame(&self, refusal: Option<Refusal>) {
+        let mut fault = self.fault.lock();
+        match &refusal {
+            Some(refusal) if fault.as_ref() != Some(refusal) => tracing::error!(err = %refusal, "VMs cannot be read"),
+            None if fault.is_some() => tracing::info!("VMs can be read again"),
+            _ => {}
+        }
+        *fault = refusal;
+    }
+
+    pub(super) async fn probe_locations(&self) {
+        join_all(self.locations.iter().map(|location| location.clone().probe(self.clock.clone()))).await;
+    }
+}
+
+async fn poll_forever(inner: Arc<Inner>) {
+    guest::thaw_leftovers(&inner.host);
+    // No VM is known before that, so none is read: what is open is of an earlier service.
+    while let Err(failure) = inner.end_leftovers().await {
+        inner.blame(Some(failure.into()));
+        sleep(POLL_EVERY).await;
+    }
+    loop {
+        inner.poll().await;
+        inner.catalog.due().await;
+    }
+}
+
+async fn check_forever(inner: Arc<Inner>) {
+    let mut may_reload = inner.host.virsh.is_system();
+    loop {
+        // The first time, libvirt asks every QEMU what it can do, which may take a minute.
+        inner.check().await;
+        let is_good = inner.fault.lock().is_none();
+        let unlocked = if is_good { inner.replicas.prove_lock().await.err() } else { None };
+        if unlocked.is_some() && std::mem::take(&mut may_reload) {
+            health::reload_daemon();
+            sleep(POLL_EVERY).await;
+            continue;
+        }
+        *inner.unlocked.lock() = unlocked.map(|Refusal { code, message, remedy, .. }| Note {
+            vm: Note::HOST,
+            code,
+            message,
+            remedy: remedy.unwrap_or_default(),
+        });
+        _ = timeout(if is_good { HEALTH_EVERY } else { POLL_EVERY }, inner.replicas.hook_changed()).await;
+    }
+}
+
+async fn probe_forever(inner: Arc<Inner>) {
+    let mut ticks = tokio::time::interval(location::PROBE_EVERY);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        inner.probe_locations().await;
+    }
+}
+
+async fn events(inner: Arc<Inner>) {
+    let unblock = |vm| {
+        let instants = inner.instants.clone();
+        tokio::spawn(async move { instants.unblock(vm).await });
+    };
+    tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.follow(&inner.host, &inner.catalog));
+}
+
+async fn follow_pacemaker(inner: Arc<Inner>) {
+    let mut polls = inner.catalog.polls();
+    while polls.changed().await.is_ok() {
+        inner.pacemaker.follow(&inner.catalog).await;
+        // Each event causes a poll.
+        sleep(Duration::from_secs(1)).await;
+    }
+}

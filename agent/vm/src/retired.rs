@@ -1,0 +1,91 @@
+//! The descriptions of VMs that were set aside because they run elsewhere, and the disks that these have left behind.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::PromotionId;
+use landfall_replica::image::durable::fault;
+
+use crate::domain_disks::{self, Disk, Source};
+use crate::vm_path::owner::PRIVATE;
+
+/// The folder of all that the service remembers of replicas, within that of its own files.
+pub(crate) const REPLICAS: &str = "replicas";
+const RETIRED: &str = "retired";
+
+/// Where the description of `vm` is kept that has given way to the promotion `id`.
+pub(crate) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
+    replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
+}
+
+/// The definition that `vm` had when the service of `vm_path` set it aside for the promotion `id`. Blocks.
+pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
+    fs::read_to_string(file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)).ok()
+}
+
+/// The last definition with which each VM was set aside. Blocks.
+pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal> {
+    let files = fs::read_dir(replicas.join(RETIRED)).into_iter().flatten().flatten().map(|file| file.path());
+    let mut files: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "xml")).collect();
+    files.sort_by_cached_key(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
+    let vm_of = |file: &Path| file.file_name()?.to_str()?.split('.').next()?.parse::<VmId>().ok();
+    let newest: BTreeMap<VmId, PathBuf> = files.into_iter().filter_map(|file| Some((vm_of(&file)?, file))).collect();
+    newest.values().map(|file| fs::read_to_string(file).map_err(|error| fault("read", file, &error))).collect()
+}
+
+fn disks_of(definition: &str) -> Vec<Disk> {
+    crate::xml::read(definition).map(|domain| domain_disks::of(domain.root_element())).unwrap_or_default()
+}
+
+/// Whether a `definition` has the disk `target`, and this host its image as far as that is a file or a device. Blocks.
+pub fn has_disk(definition: &str, target: &str) -> bool {
+    disks_of(definition).into_iter().filter(|disk| disk.target == target).any(|disk| match disk.source {
+        Source::File(path) | Source::Block(path) => path.exists(),
+        Source::Volume { .. } | Source::Network { .. } | Source::Elsewhere(_) => true,
+    })
+}
+
+/// The image files that `vm` had for itself when the service of `vm_path` set it aside, by their targets. Blocks.
+pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
+    let (folder, prefix) = (vm_path.join(PRIVATE).join(REPLICAS).join(RETIRED), format!("{vm}."));
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let own = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+    own.filter_map(|file| images_of(&file.path())).flatten().collect()
+}
+
+/// An image that was written after `description` is in use again, perhaps on another node or below a snapshot.
+fn images_of(description: &Path) -> Option<Vec<(String, PathBuf)>> {
+    let written = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
+    let disks = disks_of(&fs::read_to_string(description).ok()?);
+    let retired = written(description)?;
+    let image = |Disk { target, source, shareable, read_only, .. }| match source {
+        Source::File(path) if !shareable && !read_only && written(&path)? <= retired => Some((target, path)),
+        _ => None,
+    };
+    Some(disks.into_iter().filter_map(image).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn an_image_is_left_behind_until_somebody_writes_it_again() {
+        let root = tempfile::tempdir().unwrap();
+        let vm = VmId(uuid::Uuid::from_u128(1));
+        let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE).join(REPLICAS));
+        let (image, description) = (fs::File::create(&path).unwrap(), file(&description, vm, PromotionId(1)));
+        fs::create_dir_all(description.parent().unwrap()).unwrap();
+        let disk = format!("<disk><source file='{}'/><target dev='vda'/></disk>", path.display());
+        fs::write(description, format!("<domain><devices>{disk}</devices></domain>")).unwrap();
+        assert_eq!(retired_images(root.path(), vm), [("vda".to_owned(), path)]);
+        assert_eq!(retired_images(root.path(), VmId(uuid::Uuid::nil())), []);
+        image.set_modified(SystemTime::now() + Duration::from_secs(1)).unwrap();
+        assert_eq!(retired_images(root.path(), vm), []);
+    }
+}

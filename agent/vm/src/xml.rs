@@ -1,0 +1,72 @@
+//! Reads the XML of a domain, and escapes text for it.
+
+use std::fmt::Write;
+
+use landfall_proto::{Class, Refusal};
+use roxmltree::{Document, Node};
+
+/// The domain that `text` describes.
+pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
+    let refused = |why: String| {
+        Refusal::new(Class::Failed, "domain_unreadable", format!("the VM's description cannot be read: {why}"))
+            .remedy("see whether libvirt takes it: `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
+    };
+    let document = Document::parse(text).map_err(|error| refused(error.to_string()))?;
+    if document.root_element().has_tag_name("domain") {
+        return Ok(document);
+    }
+    Err(refused(format!("it begins with <{}>, not with <domain>", document.root_element().tag_name().name())))
+}
+
+/// The first child of an element that has this name, and no namespace.
+pub(crate) fn child<'a, 't>(element: Node<'a, 't>, name: &str) -> Option<Node<'a, 't>> {
+    element.children().find(|child| child.has_tag_name(name) && child.tag_name().namespace().is_none())
+}
+
+/// All that is written in an element, whatever comments or sections lie between.
+pub(crate) fn content(element: Node<'_, '_>) -> String {
+    element.children().filter(Node::is_text).filter_map(|text| text.text()).collect()
+}
+
+/// `text` as it stands in an element or between quotes of either kind.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for letter in text.chars() {
+        match letter {
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '\'' => out.push_str("&apos;"),
+            '"' => out.push_str("&quot;"),
+            // As they are, they would be read as spaces.
+            '\t' | '\n' | '\r' => _ = write!(out, "&#{};", u32::from(letter)),
+            letter => out.push(letter),
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_is_the_same_once_it_is_read_again() {
+        for text in ["a&b <c> 'd' \"e\"", "line\nbreak\ttab\rend", "&amp;", "ü"] {
+            let xml = format!("<domain a='{0}' b=\"{0}\">{0}</domain>", escaped(text));
+            let document = read(&xml).unwrap();
+            let domain = document.root_element();
+            assert_eq!([domain.attribute("a"), domain.attribute("b"), domain.text()], [Some(text); 3]);
+        }
+        let parts = read("<domain>a<!-- b --><![CDATA[<c>]]>&amp;d</domain>").unwrap();
+        assert_eq!(content(parts.root_element()), "a<c>&d");
+    }
+
+    #[test]
+    fn what_is_no_domain_is_refused_with_what_it_is() {
+        let refusal = read("<network/>").unwrap_err();
+        assert!(refusal.message.contains("<network>") && refusal.remedy.is_some(), "{refusal}");
+        assert_eq!(read("<domain>").unwrap_err().code, "domain_unreadable");
+        assert_eq!(read("<!DOCTYPE d [<!ENTITY e 'x'>]><domain/>").unwrap_err().code, "domain_unreadable");
+    }
+}

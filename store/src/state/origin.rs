@@ -1,0 +1,281 @@
+//! A VM that has come from another site: where its home is, and which site still has an old copy of it.
+//!
+//! Most such VMs have no row here, because their home is the other end of their replication. A row is made when that
+//! ceases to hold, and it outlasts the replication.
+
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::id::{Fingerprint, Fqdn, VmId};
+use landfall_proto::level::Level;
+use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, Primary, PromotionId, PromotionState, Provenance, Return};
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::{Entry, State};
+use crate::limits;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Origin {
+    home: Option<Fqdn>,
+    /// The CA that the home had when it was unpaired. A site of its name with another one was founded again.
+    home_ca: Option<Fingerprint>,
+    old_copies: Vec<OldCopy>,
+    /// Where this failover is to replicate to, instead of the site that it has come from.
+    destination: Option<(PromotionId, Fqdn)>,
+    /// The site that it replicated to before. That replica stays until the VM has left, or is disabled.
+    spare: Option<Fqdn>,
+}
+
+fn not_here(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, "not_here", format!("VM {vm} does not run at this site"))
+        .field("vm")
+        .remedy("`landfall site status` shows where it runs")
+}
+
+impl State {
+    /// The other site that is the home of `vm`, which runs at this one.
+    pub fn home_of(&self, vm: VmId) -> Option<&Fqdn> {
+        let record = self.vm(vm);
+        if record.is_home || (record.replica.is_some() && !record.is_failed_over()) {
+            return None;
+        }
+        let has_come = record.is_failed_over() || record.lineage.is_some();
+        self.site.origins.get(&vm).and_then(|origin| origin.home.as_ref()).or(record.peer().filter(|_| has_come))
+    }
+
+    /// The replicated VMs that run here and have another site as their home, each with that site.
+    pub fn guests(&self) -> impl Iterator<Item = (VmId, &Fqdn)> {
+        self.primaries.keys().chain(self.promotions.keys()).filter_map(|vm| Some((*vm, self.home_of(*vm)?)))
+    }
+
+    /// Whether the site that has the name of the home of `vm` is another one than the VM has left.
+    pub fn is_home_founded_again(&self, vm: VmId) -> bool {
+        let known = self.site.origins.get(&vm).and_then(|origin| origin.home_ca);
+        let present = self.home_of(vm).and_then(|home| self.peers.get(home)).map(|peer| ca_fingerprint(&peer.ca));
+        known.zip(present).is_some_and(|(known, present)| known != present)
+    }
+
+    /// The old copies of VMs that are here, and whose failover is over. Their sites are notified until they give way.
+    pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
+        let here = self.site.origins.iter().filter(|(vm, _)| self.is_here(**vm));
+        here.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
+    }
+
+    fn is_here(&self, vm: VmId) -> bool {
+        self.has_vm_itself(vm) || self.is_detached(vm)
+    }
+
+    /// The old copy that `site` has of `vm`, whether the failover stands here or is over.
+    pub fn old_copy_at(&self, vm: VmId, site: &Fqdn) -> Option<OldCopy> {
+        let recorded = self.site.origins.get(&vm).filter(|_| self.is_here(vm)).into_iter();
+        let recorded = recorded.flat_map(|origin| origin.old_copies.iter().cloned());
+        self.left_behind(vm).into_iter().chain(recorded).find(|old| old.site == *site)
+    }
+
+    /// What the site of its replica is to know of the primary `vm`; `None` if it has never been elsewhere.
+    pub fn provenance(&self, vm: VmId) -> Option<Provenance> {
+        let home = self.home_of(vm).cloned();
+        let old_copies = self.site.origins.get(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();
+        (home.is_some() || self.lineage(vm).is_some()).then_some(Provenance { vm, home, old_copies })
+    }
+
+    /// What is recorded here if the site `from` says this of its VM; `None` if that changes nothing.
+    fn origin_by(&self, from: &Fqdn, said: &Provenance) -> Option<Origin> {
+        let vm = self.vm(said.vm);
+        vm.replica.filter(|replica| replica.primary == *from && !vm.is_failed_over())?;
+        let known = self.site.origins.get(&vm.id).cloned().unwrap_or_default();
+        let is_other = |site: &Fqdn| Some(site) != self.cap() && site != from;
+        let home = said.home.clone().filter(|home| is_other(home) && !vm.is_home);
+        let old_copies = said.old_copies.iter().filter(|old| is_other(&old.site)).take(limits::OLD_COPIES);
+        let home_ca = known.home_ca.filter(|_| known.home == home);
+        let origin = Origin { home, home_ca, old_copies: old_copies.cloned().collect(), ..known.clone() };
+        (origin != known).then_some(origin)
+    }
+
+    /// Whether it is news what `from` says of its VM.
+    pub fn is_new_provenance(&self, from: &Fqdn, said: &Provenance) -> bool {
+        self.origin_by(from, said).is_some()
+    }
+
+    pub(super) fn learn_provenance(&mut self, from: &Fqdn, said: &Provenance) {
+        if let Some(learned) = self.origin_by(from, said) {
+            self.change_origin(said.vm, |origin| *origin = learned);
+        }
+    }
+
+    /// What the failover of `vm` has left at the site that it has come from.
+    fn left_behind(&self, vm: VmId) -> Option<OldCopy> {
+        let (promotion, replica) = self.promotions.get(&vm).zip(self.replicas.get(&vm))?;
+        let id = self.rewound_under(vm).unwrap_or(promotion.id);
+        let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
+        Some(OldCopy { site: replica.primary.clone(), back, parent: promotion.parent })
+    }
+
+    /// The lineage under which `site` is to keep a replica of `vm`.
+    pub fn lineage_for(&self, vm: VmId, site: &Fqdn) -> Option<PromotionId> {
+        self.old_copy_at(vm, site).or_else(|| self.left_behind(vm)).map(|old| old.back.id).or(self.lineage(vm))
+    }
+
+    /// The site to which the failed-over `vm` is about to replicate, if that keeps no old copy which must give way.
+    pub fn destination(&self, vm: VmId) -> Option<&Fqdn> {
+        let (id, site) = self.site.origins.get(&vm)?.destination.as_ref()?;
+        (self.promotions.get(&vm)?.id == *id).then_some(site)
+    }
+
+    /// Whether a branch of the primary `vm` at `site` counts although the VM replicates elsewhere: that site has had its
+    /// replica, or may take the VMs of the present destination over.
+    pub fn may_have_branch(&self, vm: VmId, site: &Fqdn) -> bool {
+        let group = |site| self.permit(site).ok().map(|permit| permit.trust_group);
+        let Some(primary) = self.primaries.get(&vm).filter(|primary| primary.to != *site) else { return false };
+        let is_alike = self.level >= Level(5) && group(site).is_some() && group(site) == group(&primary.to);
+        (is_alike || self.has_idle_replica(vm, site)) && !self.vm(vm).is_leaving_or_branched()
+    }
+
+    /// Whether `site` may have a replica of the primary `vm` that is not sent to any more.
+    pub fn has_idle_replica(&self, vm: VmId, site: &Fqdn) -> bool {
+        let is_it = |origin: &Origin| [&origin.home, &origin.spare].iter().any(|one| one.as_ref() == Some(site));
+        self.primaries.get(&vm).is_some_and(|primary| primary.to != *site)
+            && self.site.origins.get(&vm).is_some_and(is_it)
+    }
+
+    /// Whether `vm` would take this site for its home if its replication were enabled.
+    pub(super) fn has_no_other_home(&self, vm: VmId) -> bool {
+        self.site.origins.get(&vm).is_none_or(|origin| origin.home.is_none())
+    }
+
+    fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
+        let mut origin = self.site.origins.take(&vm).map(|origin| Origin::clone(&origin)).unwrap_or_default();
+        change(&mut origin);
+        if self.level >= Level(5) && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS {
+            self.site.origins.put(vm, origin);
+        }
+    }
+
+    /// Records the home of `vm` before what tells it is gone.
+    pub(super) fn retain_home(&mut self, vm: VmId) {
+        if let Some(home) = self.home_of(vm).cloned() {
+            self.change_origin(vm, |origin| origin.home = Some(home));
+        }
+    }
+
+    /// `peer` is about to be unpaired.
+    pub(super) fn retain_ca_of(&mut self, peer: &Peer) {
+        let guests: Vec<VmId> = self.guests().filter(|(_, home)| **home == peer.list.cap).map(|(vm, _)| vm).collect();
+        for vm in guests {
+            self.retain_home(vm);
+            self.change_origin(vm, |origin| _ = origin.home_ca.get_or_insert(ca_fingerprint(&peer.ca)));
+        }
+    }
+
+    /// The failover of `vm` is about to end without its old copy having given way. `to` is where it replicates then.
+    pub(super) fn retain_old_copy(&mut self, vm: VmId, to: Option<&Fqdn>) {
+        // After a rewind that site has a replica, and no old copy.
+        let old = self.left_behind(vm).filter(|_| self.rewound_under(vm).is_none());
+        self.change_origin(vm, |origin| {
+            origin.destination = None;
+            origin.old_copies.retain(|known| old.as_ref().is_none_or(|old| old.site != known.site));
+            origin.old_copies.extend(old);
+            origin.old_copies.retain(|known| Some(&known.site) != to);
+            origin.old_copies.truncate(limits::OLD_COPIES);
+        });
+    }
+
+    /// This site becomes the home of `vm`, once it is replicated.
+    pub(super) fn forget_home(&mut self, vm: VmId) {
+        self.change_origin(vm, |origin| (origin.home, origin.home_ca) = (None, None));
+    }
+
+    /// The primary `vm` is about to end here. `runs_at` is the site that runs it, if it has left.
+    pub(super) fn end_stay(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
+        self.dismiss_spare(entry, vm, runs_at);
+        match runs_at {
+            Some(site) if self.home_of(vm) == Some(site) => self.forget_home(vm),
+            _ => self.retain_home(vm),
+        }
+    }
+
+    fn dismiss_spare(&mut self, entry: Entry, vm: VmId, except: Option<&Fqdn>) {
+        let mut spare = None;
+        self.change_origin(vm, |origin| spare = origin.spare.take());
+        let spare = spare.filter(|spare| Some(spare) != except && Some(spare) != self.home_of(vm));
+        if let Some((to, primary)) = spare.zip(self.primaries.get(&vm).cloned()) {
+            self.remember_farewell(entry, &Primary { to, ..primary });
+        }
+    }
+
+    /// `vm` replicates to `to` from now on, which becomes its home if `is_home`.
+    pub(super) fn redirect(&mut self, entry: Entry, vm: VmId, to: &Fqdn, is_home: bool) -> Answer {
+        self.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+        self.refuse_unknown(vm)?;
+        if !self.site.origins.contains(&vm) {
+            Self::room(self.site.origins.len(), limits::ORIGINS, "VMs of other sites")?;
+        }
+        if let Some((run, _)) = self.site.run_of(vm).filter(|(run, _)| run.goal.has_two_halves() && run.peer != *to) {
+            self.refuse_run(&run.peer, run.goal)?;
+        }
+        let promotion = self.promotions.get(&vm).map(|promotion| promotion.id);
+        match promotion {
+            Some(id) => self.may_start(vm, id).map(drop)?,
+            None if !self.primaries.contains(&vm) => return Err(not_here(vm)),
+            None => self.refuse_departing(vm).and_then(|()| self.refuse_branched(vm))?,
+        }
+        self.retain_home(vm);
+        if is_home {
+            self.homes.take(&vm);
+            self.home_definitions.take(&vm);
+            self.change_origin(vm, |origin| (origin.home, origin.home_ca) = (Some(to.clone()), None));
+        }
+        self.take_farewell_back(vm, to);
+        let Some(id) = promotion else {
+            self.send_to(entry, vm, to);
+            return Ok(Outcome::Done);
+        };
+        self.change_origin(vm, |origin| origin.destination = Some((id, to.clone())));
+        self.set_promotion(vm, PromotionState::Reversing)
+    }
+
+    /// Gives the primary `vm` another destination, which has a replica or takes one.
+    pub(super) fn send_to(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
+        self.set_lineage(vm, self.lineage_for(vm, to));
+        self.change_origin(vm, |origin| origin.old_copies.retain(|old| old.site != *to));
+        let Some(before) = self.primaries.get(&vm).map(|primary| primary.to.clone()).filter(|before| before != to)
+        else {
+            return;
+        };
+        self.dismiss_spare(entry, vm, Some(to));
+        self.change_origin(vm, |origin| origin.spare = Some(before));
+        if let Some(primary) = self.primaries.edit(&vm) {
+            primary.to = to.clone();
+            // A new relationship with a new sender: no point of the old destination may pass for one of the new.
+            primary.created_at = entry.at;
+            primary.sender = None;
+            primary.sender_epoch = Default::default();
+            primary.resync = Some(entry.position);
+        }
+        self.site.proven.take(&vm);
+        self.reconcile_stops();
+    }
+
+    /// This site is the home of `vm` from now on.
+    pub(super) fn adopt(&mut self, vm: VmId) -> Answer {
+        self.refuse_unknown(vm)?;
+        if let Some(id) = self.promotions.get(&vm).map(|promotion| promotion.id) {
+            self.may_start(vm, id)?;
+            self.refuse_detaching()?;
+            self.set_promotion(vm, PromotionState::Completed)?;
+            return self.detach(vm, id);
+        }
+        if self.replicas.contains(&vm) {
+            return Err(not_here(vm));
+        }
+        self.refuse_departing(vm)?;
+        self.forget_home(vm);
+        if self.primaries.contains(&vm) && !self.homes.contains(&vm) {
+            self.homes.put(vm, Vec::new());
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+#[path = "origin_tests.rs"]
+mod tests;

@@ -1,0 +1,136 @@
+use landfall_proto::id::UnixMillis;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Boot, Command, FailoverStep, HistoryStep, Loss, Rival, SiteChange};
+
+use super::super::fixture::{Bench, R1, cap, entry, peer};
+use super::super::reversal_tests::{POINT, VM, id, it, step};
+use super::*;
+
+fn site(change: SiteChange) -> Command {
+    Command::Site(Form, Box::new(change))
+}
+
+fn history(step: HistoryStep) -> Command {
+    site(SiteChange::History(Form, it(), step))
+}
+
+/// Paired with p and s.
+fn bench() -> Bench {
+    let (mut bench, _) = Bench::ready();
+    bench.state.level = Level(5);
+    bench.ok(Command::Pair { peer: Box::new(peer('s', 5)), ticket: None });
+    bench
+}
+
+fn fail_over(bench: &mut Bench, number: u128) {
+    let epoch = bench.replica(VM).epoch;
+    let if_died = Default::default();
+    bench.ok(step(FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died }));
+}
+
+/// The VM of p, failed over as 1.
+fn away() -> Bench {
+    let mut bench = bench();
+    bench.acknowledged(VM, R1, &[]);
+    fail_over(&mut bench, 1);
+    bench
+}
+
+fn old_sites(bench: &Bench) -> Vec<Fqdn> {
+    bench.state.old_copies().map(|(_, old)| old.site.clone()).collect()
+}
+
+#[test]
+fn a_vm_keeps_its_home_and_its_old_copy_through_any_order_of_steps() {
+    let steps = [
+        history(HistoryStep::Redirect(cap('s'))),
+        step(FailoverStep::Complete { id: id(1) }),
+        step(FailoverStep::Reversed { id: id(1) }),
+        history(HistoryStep::Adopt),
+        Command::Unpair(cap('s')),
+        Command::Disable(it()),
+    ];
+    for order in 0..steps.len().pow(4) {
+        let (mut bench, mut is_adopted) = (away(), false);
+        for at in (0..4).map(|place| order / steps.len().pow(place) % steps.len()) {
+            is_adopted |= bench.run(steps[at].clone()).is_ok() && at == 3;
+            let (state, is_replicated) = (&bench.state, bench.state.vm(it()).peer().is_some());
+            assert!(!is_replicated || state.home_of(it()) == (!is_adopted).then_some(&cap('p')), "{order}");
+            let old = state.old_copy_at(it(), &cap('p')).map(|old| old.back.id);
+            assert!(old == Some(id(1)) || !state.is_here(it()), "{order}");
+        }
+    }
+}
+
+#[test]
+fn going_home_ends_the_old_copy_and_leaving_ends_the_spare_replica() {
+    let mut bench = away();
+    bench.ok(history(HistoryStep::Redirect(cap('s'))));
+    bench.ok(step(FailoverStep::Reversed { id: id(1) }));
+    assert_eq!((bench.state.vm(it()).peer(), old_sites(&bench)), (Some(&cap('s')), vec![cap('p')]));
+    bench.ok(history(HistoryStep::Rehome(cap('p'))));
+    assert_eq!((bench.state.vm(it()).peer(), old_sites(&bench)), (Some(&cap('p')), vec![]));
+    assert!(bench.state.farewells.is_empty(), "it is the only replica until home has one");
+    bench.ok(Command::Disable(it()));
+    assert!(bench.state.farewells.contains(&(it(), cap('s'))));
+}
+
+#[test]
+fn a_second_failover_inherits_home_and_its_old_copy_only_from_the_vms_own_site() {
+    let mut bench = bench();
+    bench.acknowledged(VM, R1, &[]);
+    let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
+    let said = vec![Provenance { vm: it(), home: Some(cap('s')), old_copies: vec![old] }];
+    assert!(!bench.state.is_new_provenance(&cap('s'), &said[0]));
+    bench.ok(site(SiteChange::Provenances(Form, cap('p'), said)));
+    assert_eq!((bench.state.home_of(it()), old_sites(&bench)), (None, vec![]));
+    fail_over(&mut bench, 2);
+    assert_eq!((bench.state.home_of(it()), old_sites(&bench)), (Some(&cap('s')), vec![cap('s')]));
+    bench.ok(history(HistoryStep::Rehome(cap('s'))));
+    bench.ok(step(FailoverStep::Reversed { id: id(2) }));
+    assert_eq!((bench.state.lineage(it()), old_sites(&bench)), (Some(id(1)), vec![cap('p')]));
+}
+
+#[test]
+fn a_third_site_bars_a_vm_only_from_the_trust_group_of_its_destination() {
+    let mut bench = bench();
+    bench.enable(VM);
+    let rival = Rival {
+        id: id(1),
+        parent: None,
+        from: cap('s'),
+        point: POINT,
+        since: UnixMillis(1),
+        keep: None,
+        yielded: false,
+    };
+    let branch = step(FailoverStep::Branch(Box::new(rival)));
+    assert_eq!(bench.refused(branch.clone()), "other_promotion");
+    let mut other_group = bench.clone();
+    other_group.ok(Command::Authorize(entry(cap('s').as_str(), "T2")));
+    assert_eq!(other_group.refused(branch.clone()), "other_promotion");
+    bench.ok(Command::Authorize(entry(cap('s').as_str(), "T1")));
+    bench.ok(branch);
+    assert!(bench.state.is_locked(it()) && bench.state.vm(it()).peer() == Some(&cap('s')));
+}
+
+#[test]
+fn a_home_with_another_ca_was_founded_again() {
+    let mut bench = away();
+    bench.ok(Command::Unpair(cap('p')));
+    let mut same = bench.clone();
+    same.ok(Command::Pair { peer: Box::new(peer('p', 6)), ticket: None });
+    let other = Peer { list: peer('p', 1).list, ..peer('x', 1) };
+    bench.ok(Command::Pair { peer: Box::new(other), ticket: None });
+    assert_eq!([&same, &bench].map(|one| one.state.is_home_founded_again(it())), [false, true]);
+}
+
+#[test]
+fn a_vms_order_outlasts_its_replication() {
+    let (mut bench, boot) = (bench(), Boot { order: 1, port: Some(22) });
+    bench.enable(VM);
+    bench.ok(site(SiteChange::Boot(it(), boot)));
+    bench.ok(Command::Disable(it()));
+    bench.enable(VM);
+    assert_eq!(bench.state.site.boot(it()), boot);
+}

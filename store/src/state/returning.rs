@@ -1,0 +1,177 @@
+//! The other half of a reversal, at the site that a VM has left: its primary becomes a replica.
+
+use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
+use landfall_proto::model::{Answer, FailoverStep, Outcome, PromotionId, Return, Side};
+use landfall_proto::{Code, Refusal};
+
+use super::replica::first_assignment;
+use super::reversal::{COMPARE_STATUS, keep_what_runs_at, refused};
+use super::{Entry, State};
+use crate::limits;
+
+/// The code of the blocker if this site knows nothing of the VM.
+pub const NO_PRIMARY: &str = "no_primary";
+/// The code of the blocker if no node has the VM's old copy.
+const NO_DISKS: &str = "no_disks";
+
+impl State {
+    /// Why this cluster cannot keep the replica of `vm`, which `from` runs under the promotion `id`: all reasons.
+    pub fn return_blockers(&self, vm: VmId, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
+        let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
+        // The refusals are read at the other cluster.
+        let here = self.named();
+        let Some(primary) = self.primaries.get(&vm) else {
+            let message = format!("VM {vm} is not a primary of {here}");
+            let remedy = format!("`landfall site failback {vm}` where it runs sends it here as a first copy");
+            blockers.push(refused(NO_PRIMARY, message, &remedy));
+            return blockers;
+        };
+        let name = &primary.vm.name;
+        if primary.to != *from {
+            let message = format!("{name} replicates to {}, not to {from}", primary.to);
+            let remedy = format!("run `landfall vm disable {vm}` at {here} first");
+            blockers.push(refused("other_peer", message, &remedy));
+        }
+        if primary.sender.is_none() {
+            let message = format!("no node of {here} has the disks of {name}");
+            let remedy = format!(
+                "start every node of {here} and its VM service, or remove those that are lost: `landfall node list` \
+                 there shows them. If its disks are gone, `landfall vm disable {vm}` there makes room for a first copy"
+            );
+            blockers.push(refused(NO_DISKS, message, &remedy));
+        }
+        if self.lineage(vm) != parent {
+            let message = format!("{here} has another promotion of {name} than the one that was failed over");
+            blockers.push(refused("other_promotion", message, COMPARE_STATUS));
+        }
+        if let Err(blocker) = self.has_yielded(vm, id, name.as_str(), from) {
+            blockers.push(blocker);
+        }
+        blockers.extend(Self::room(self.replicas.len(), limits::REPLICAS, "replicas").err());
+        blockers
+    }
+
+    /// Whether the right to run went over with the promotion `id`, or was given up for it.
+    fn has_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
+        if let Some(departure) = self.departures.get(&vm) {
+            if departure.id == id && departure.state.released().is_some() {
+                return Ok(());
+            }
+            let here = self.named();
+            let message = format!("another planned failover of {name} is under way");
+            let remedy =
+                format!("wait until that one ends, or take it back: `landfall failover cancel {vm}` at {here}");
+            return Err(refused("failing_over", message, &remedy));
+        }
+        match self.rivals.get(&vm).filter(|rival| rival.id == id) {
+            Some(rival) if rival.yielded => Ok(()),
+            Some(rival) if rival.keep == Some(Side::Here) => {
+                let message = format!("the branch of {name} at {} was chosen to be kept", self.named());
+                Err(refused("kept_here", message, "do not reverse: replication continues in the old direction"))
+            }
+            _ => {
+                let message = format!("{} has not given up the right to run {name}", self.named());
+                Err(refused(Code::NotYielded.word(), message, &keep_what_runs_at(from)))
+            }
+        }
+    }
+
+    /// P: its record becomes a replica, held where the VM's disks are.
+    pub(super) fn return_home(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        from: &Fqdn,
+        back: Return,
+        parent: Option<PromotionId>,
+    ) -> Answer {
+        // Its answer was lost.
+        if let Some(replica) = self.replicas.get(&vm)
+            && replica.primary == *from
+            && self.lineage(vm) == Some(back.id)
+        {
+            return Ok(Outcome::Epoch(replica.epoch));
+        }
+        if let Some(blocker) = self.return_blockers(vm, back.id, parent, from).into_iter().next() {
+            return Err(blocker);
+        }
+        let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
+        let branch = !self.departures.contains(&vm);
+        self.make_replica(entry, vm, from, back.id, holder)?;
+        self.returns.put(vm, Return { branch, ..back });
+        Ok(Outcome::Epoch(Epoch(entry.position)))
+    }
+
+    /// As [`State::return_blockers`], for a VM whose old copy no node has: nothing here can run, or has to give way.
+    pub fn empty_return_blockers(
+        &self,
+        vm: VmId,
+        id: PromotionId,
+        parent: Option<PromotionId>,
+        from: &Fqdn,
+    ) -> Vec<Refusal> {
+        let mut blockers = self.return_blockers(vm, id, parent, from);
+        if blockers.iter().any(|one| one.code == NO_DISKS) {
+            blockers.retain(|one| one.code != NO_DISKS && Code::of(one) != Some(Code::NotYielded));
+        }
+        blockers.extend(self.refuse_unknown(vm).err());
+        if !self.departures.contains(&vm) {
+            blockers.extend(self.check_obeyed(vm, &FailoverStep::Resolve { id, keep: Side::There }).err());
+        }
+        blockers
+    }
+
+    /// P: its record becomes a replica that has nothing yet.
+    pub(super) fn return_empty(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        from: &Fqdn,
+        (back, parent): (Return, Option<PromotionId>),
+        holder: MemberId,
+    ) -> Answer {
+        if self.require_primary(vm)?.sender.is_some() {
+            return Err(refused("stale_epoch", format!("a node has VM {vm} again"), "repeat the command"));
+        }
+        self.empty_return_blockers(vm, back.id, parent, from).into_iter().next().map_or(Ok(()), Err)?;
+        self.require_taker(holder)?;
+        self.make_replica(entry, vm, from, back.id, holder).map(|()| Outcome::Epoch(Epoch(entry.position)))
+    }
+
+    fn make_replica(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        from: &Fqdn,
+        id: PromotionId,
+        holder: MemberId,
+    ) -> Result<(), Refusal> {
+        let permit = self.permit(from)?;
+        let primary = self.require_primary(vm)?.clone();
+        self.retain_sent_as(&primary);
+        self.leave_home(&primary.vm);
+        self.end_stay(entry, vm, Some(from));
+        let often = (primary.frequency, primary.recovery_points);
+        self.primaries.take(&vm);
+        self.departures.take(&vm);
+        self.site.gone.take(&vm);
+        self.forget_lineage(vm);
+        self.replicas.put(vm, first_assignment(entry, primary.vm, from.clone(), permit, often, holder));
+        self.lineages.put(vm, id);
+        Ok(())
+    }
+
+    /// P: the holder has made a point of the disks that the VM had here.
+    pub(super) fn returned(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+        if self.returns.get(&vm).is_none_or(|back| back.id != id) {
+            return Ok(Outcome::Done);
+        }
+        self.returns.take(&vm);
+        if let Some(replica) = self.replicas.edit(&vm) {
+            replica.acknowledged = true;
+            replica.in_sync.insert(replica.holder);
+        }
+        self.resume_rewind(entry, vm);
+        Ok(Outcome::Done)
+    }
+}

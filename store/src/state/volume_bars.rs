@@ -1,0 +1,64 @@
+//! Volumes that a failback writes at one node, and from which no other node may start a VM meanwhile.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::{LaunchImage, PromotionId};
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use crate::limits;
+
+/// The bar on the old volumes of one VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeBar {
+    /// The node that writes them.
+    pub by: MemberId,
+    /// The failover by which the VM has left them.
+    pub left_by: PromotionId,
+    /// The volumes.
+    pub volumes: Vec<LaunchImage>,
+    /// The other nodes that have answered, each with its reason if it cannot bar them.
+    pub answers: BTreeMap<MemberId, Option<Refusal>>,
+}
+
+/// The most bytes of the paths of a bar, and of one reason: a row with every node's answer fits into a snapshot's value.
+const PATHS_MAX: usize = 4 << 10;
+const REASON_MAX: usize = 128;
+
+impl State {
+    pub(super) fn bar_volumes(
+        &mut self,
+        (by, vm, left_by): (MemberId, VmId, PromotionId),
+        volumes: &[LaunchImage],
+    ) -> Result<(), Refusal> {
+        if volumes.is_empty() {
+            self.site.bars.take(&vm);
+            return Ok(());
+        }
+        self.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
+        if volumes.len() > limits::DISKS || volumes.iter().map(|one| one.path.len()).sum::<usize>() > PATHS_MAX {
+            return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
+        }
+        let known = self.site.bars.get(&vm).filter(|known| known.left_by == left_by && known.volumes == volumes);
+        // A node that could not bar them is asked again.
+        let mut answers = known.map(|known| known.answers.clone()).unwrap_or_default();
+        answers.retain(|_, objection| objection.is_none());
+        self.site.bars.put(vm, VolumeBar { by, left_by, volumes: volumes.to_vec(), answers });
+        Ok(())
+    }
+
+    pub(super) fn answer_bar(&mut self, member: MemberId, vm: VmId, volumes: &[LaunchImage], why: Option<&Refusal>) {
+        let short = |why: &Refusal| {
+            let fits = why.message.char_indices().take_while(|(at, _)| *at < REASON_MAX);
+            Refusal::new(why.class, "", fits.map(|(_, letter)| letter).collect::<String>())
+        };
+        let members = self.members.clone();
+        if let Some(bar) = self.site.bars.edit(&vm).filter(|bar| bar.volumes == volumes) {
+            bar.answers.insert(member, why.map(short));
+            bar.answers.retain(|member, _| members.contains(member));
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! `site failback` from whatever state: with a third site, a new home, or none.
+
+use std::path::PathBuf;
+
+use landfall_kit::process::{Cluster, Node, eventually, pair};
+use serde_json::{Value, json};
+
+use crate::site::{are_sent, column, findings, make, running, sites, spec, until};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
+
+const TESTING: &str = "minute_ms = 20000";
+const S_CAP: &str = "s-broker-cap.contoso.test";
+const DB: (&str, &str) = ("db", "20011");
+
+fn link(one: &Cluster, other: &Cluster) {
+    pair(one, other);
+    other.first().cli(["settings", "set", "replication_enabled=true"]);
+    authorize(one.first(), other.cap());
+}
+
+fn third(name: &str, cap: &str, with: &Cluster) -> Cluster {
+    let site = Cluster::of(LANDFALL, name, cap).spec(spec("s1", TESTING)).start();
+    link(with, &site);
+    site
+}
+
+/// `db` is protected in order 2.
+fn protected() -> (Cluster, Cluster, PathBuf) {
+    let (r, p) = sites(&["r1"], TESTING);
+    let folder = make(p.first(), DB, &[]);
+    eventually(LONG, "`db` to be protected", || {
+        p.first().try_cli(["vm", "enable", "db", "--to", R_CAP, "--frequency", "30"])
+    });
+    p.first().cli(["vm", "set", "db", "--order", "2"]);
+    are_sent(r.first(), 1);
+    (r, p, folder)
+}
+
+fn disaster(lost: &Cluster, other: &Cluster) {
+    lost.first().lose();
+    eventually(LONG, "the failover", || other.first().try_cli(["site", "failover", lost.cap(), "--yes"]));
+    assert_eq!(running(other, DB.1), 1);
+}
+
+fn revive(node: &Node) {
+    node.start();
+    node.wait_ready();
+}
+
+fn is_barred(node: &Node) {
+    until(node, &["vm", "show", "db"], "the old copy to be known as one", |shown| shown["phase"] == "branched");
+    node.cli(["vm", "stop", "db"]);
+    eventually(LONG, "its start to be refused", || {
+        let is_refused = node.try_cli(["vm", "start", "db"]).is_err();
+        node.cli(["vm", "stop", "db"]);
+        is_refused
+    });
+}
+
+fn failback(node: &Node, more: &[&str]) -> Value {
+    let words = [&["site", "failback"], more].concat();
+    until(node, &[&words[..], &["--dry-run"]].concat(), "a way home", |plan| plan["blockers"] == json!([]));
+    node.cli([&words[..], &["--yes"]].concat())
+}
+
+fn advises_no_failback(node: &Node) {
+    until(node, &["site", "status"], "the advice to end", |site| site["next"]["action"] != "failback");
+}
+
+#[test]
+fn a_vm_is_protected_at_a_third_site_and_still_comes_home_to_its_own_images() {
+    let (r, p, folder) = protected();
+    let s = third("Spare", S_CAP, &r);
+    disaster(&p, &r);
+    assert_eq!(
+        column(&json!({"vms": r.first().cli(["site", "protect", "--to", "Spare"])["enabled"]}), "name"),
+        json!(["db"])
+    );
+    are_sent(s.first(), 1);
+    revive(p.first());
+    is_barred(p.first());
+
+    let home = failback(r.first(), &[]);
+    assert_eq!((&home["to"], column(&home, "notes")), (&json!(P_CAP), json!([[]])));
+    assert_eq!([&p, &r].map(|site| running(site, DB.1)), [1, 0]);
+    assert_eq!(p.first().cli(["vm", "show", "db"])["disks"][0]["path"], json!(folder.join("vda.raw")));
+    until(s.first(), &["vm", "list"], "the spare replica to end", |vms| *vms == json!([]));
+    p.first().cli(["vm", "stop", "db"]);
+    assert!(records(p.first(), &folder) > 0);
+    advises_no_failback(p.first());
+}
+
+#[test]
+fn after_a_second_failover_home_is_still_barred_and_still_home() {
+    let (r, p, _) = protected();
+    let s = third("Spare", S_CAP, &r);
+    link(&p, &s);
+    disaster(&p, &r);
+    r.first().cli(["site", "protect", "--to", "Spare"]);
+    are_sent(s.first(), 1);
+    until(s.first(), &["vm", "show", "db"], "its plan to arrive", |shown| shown["order"] == 2);
+    disaster(&r, &s);
+    revive(p.first());
+    is_barred(p.first());
+
+    assert_eq!(failback(s.first(), &[])["to"], P_CAP);
+    assert_eq!([&p, &s].map(|site| running(site, DB.1)), [1, 0]);
+    are_sent(s.first(), 1);
+    // The site in between has an old copy now, and home says so.
+    revive(r.first());
+    is_barred(r.first());
+}
+
+#[test]
+fn a_new_home_gets_first_copies_and_a_vm_that_was_built_meanwhile() {
+    let (r, p, _) = protected();
+    disaster(&p, &r);
+    let (r1, new) = (r.first(), ("wiki", "20012"));
+    make(r1, new, &[]);
+    eventually(LONG, "`doctor` to name it", || findings(r1).contains("stay behind without a replica: wiki"));
+    r1.cli(["peer", "remove", P_CAP, "--yes"]);
+    let s = third("New", S_CAP, &r);
+    assert!(r1.try_cli(["site", "failback", "--yes"]).unwrap_err().remedy.unwrap().contains("--to"));
+    assert!(r1.cli(["site", "failback", "--to", "New", "--dry-run"])["warnings"].to_string().contains("--with"));
+    assert_eq!(s.first().cli(["vm", "list"]), json!([]), "a plan places nothing");
+
+    assert_eq!(column(&failback(r1, &["--to", "New", "--with", "wiki"]), "name"), json!(["db", "wiki"]));
+    assert_eq!([DB.1, new.1].map(|pause| [&s, &r].map(|site| running(site, pause))), [[1, 0]; 2]);
+    assert_eq!(s.first().cli(["vm", "show", "db"])["order"], 2);
+    [s.first(), r1].into_iter().for_each(advises_no_failback);
+}
+
+#[test]
+fn an_adopted_vm_stays_and_a_home_that_returns_is_barred() {
+    let (r, p, _) = protected();
+    let r1 = r.first();
+    assert_eq!(r1.try_cli(["site", "adopt", "--yes"]).unwrap_err().code, "nothing_to_adopt");
+    disaster(&p, &r);
+    assert_eq!(r1.try_cli(["site", "adopt"]).unwrap_err().code, "not_confirmed");
+    assert_eq!(r1.cli(["site", "adopt", "--name", "Home"])["vms"][0]["name"], "db");
+    advises_no_failback(r1);
+    let s = third("Spare", S_CAP, &r);
+    eventually(LONG, "`db` to be protected", || r1.cli(["site", "protect", "--to", "Spare"])["replicated"] == 1);
+    are_sent(s.first(), 1);
+    assert_eq!(r1.cli(["vm", "show", "db"])["order"], 2);
+    revive(p.first());
+    is_barred(p.first());
+    assert!(p.first().try_cli(["site", "failback", "--yes"]).is_err());
+    assert_eq!(running(&r, DB.1), 1);
+}
+
+#[test]
+fn vms_that_run_at_home_again_are_protected_by_the_advised_failback() {
+    let (r, p, _) = protected();
+    p.first().cli(["site", "failover", "Home", "--yes"]);
+    disaster(&r, &p);
+    revive(r.first());
+    until(p.first(), &["site", "status"], "the advice", |site| {
+        site["next"]["need"] == "due" && site["next"]["action"] == "failback"
+    });
+    eventually(LONG, "the other site to name home", || {
+        r.first()
+            .try_cli(["site", "failback", "--yes"])
+            .is_err_and(|why| why.remedy.is_some_and(|remedy| remedy.contains(P_CAP)))
+    });
+    assert_eq!(failback(p.first(), &[])["state"], "succeeded");
+    are_sent(r.first(), 1);
+    assert_eq!([&p, &r].map(|site| running(site, DB.1)), [1, 0]);
+    advises_no_failback(p.first());
+}

@@ -1,0 +1,89 @@
+//! VMs that come and go, more of them than one frame names, and the verdict on it all.
+
+use std::fs;
+
+use landfall_kit::process::{VmFolder, eventually};
+use serde_json::{Value, json};
+
+use crate::site::{are_sent, column, findings, make, sites, until};
+use crate::stage::{LONG, R_CAP};
+
+fn reasons(site: &Value) -> Value {
+    column(&json!({"vms": site["readiness"][0]["reasons"].as_array().cloned().unwrap_or_default()}), "code")
+}
+
+#[test]
+fn a_deleted_vm_is_reported_with_both_readings_and_left_out_only_if_that_looks_meant() {
+    let (r, p) = sites(&["r1"], "minute_ms = 2000");
+    let (r1, p1) = (r.first(), p.first());
+    let folders = [("old", "20021"), ("web", "20022")].map(|vm| make(p1, vm, &[]));
+    eventually(LONG, "`web` to be protected", || {
+        p1.try_cli(["vm", "enable", "web", "--to", R_CAP, "--frequency", "30"])
+    });
+    let site =
+        until(r1, &["site", "status"], "a verdict", |site| reasons(site) == json!(["vm_unprotected", "vm_unproven"]));
+    assert_eq!(site["readiness"][0]["verdict"], "not_ready");
+    assert!(r1.call(["check"]).stdout.contains("could not take over all of Home: 1 VM of Home without a replica"));
+    assert!(r1.call(["metrics"]).stdout.contains("reason=\"vm_unprotected\"} 1"));
+    p1.cli(["site", "protect", "--frequency", "30"]);
+    until(r1, &["site", "status"], "a better verdict", |site| site["readiness"][0]["verdict"] == "unproven");
+
+    let first = p1.cli(["vm", "show", "web"])["uuid"].as_str().unwrap().to_owned();
+    let description = fs::read_to_string(folders[1].join("vm.toml")).unwrap();
+    for (vm, folder) in ["old", "web"].into_iter().zip(&folders) {
+        p1.cli(["vm", "stop", vm]);
+        fs::remove_file(folder.join("vm.toml")).unwrap();
+    }
+    for node in [p1, r1] {
+        eventually(LONG, "both readings", || {
+            findings(node).contains("if it was deleted on purpose, run `landfall vm disable old`")
+        });
+    }
+    let second = "00000000-0000-4000-8000-000000000002";
+    fs::write(folders[1].join("vm.toml"), description.replace(&first, second)).unwrap();
+    until(r1, &["vm", "show", second], "the successor's replica", |shown| shown["last_point_at"].is_string());
+
+    let plan = until(r1, &["site", "drill", "--dry-run"], "one VM to be left out", |plan| {
+        plan.to_string().contains("left_out")
+    });
+    let left_out: Vec<&Value> =
+        plan["vms"].as_array().unwrap().iter().filter(|vm| vm["result"] == "left_out").collect();
+    assert_eq!((left_out.len(), &left_out[0]["uuid"]), (1, &json!(first)), "`old` has not been gone for a day: {plan}");
+    assert!(left_out[0]["words"].as_str().unwrap().contains(&format!("failover unplanned {first}")));
+}
+
+#[test]
+fn more_vms_than_one_entry_holds_are_protected_failed_over_and_brought_home() {
+    let count = landfall_kit::rounds(210, 2000) as usize;
+    let (r, p) = sites(&["r1"], "");
+    for node in [r.first(), p.first()] {
+        // So many VMs cannot all have a cycle three times a second.
+        let file = node.config_file();
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("interval_ms = 300", "")).unwrap();
+        node.restart_agent();
+        node.wait_ready();
+    }
+    let (r1, p1) = (r.first(), p.first());
+    for number in 0..count {
+        VmFolder::new(&format!("vm{number}")).disk("vda", 1 << 16, number as u64).create_in(&p1.vm_path()).unwrap();
+    }
+    until(p1, &["site", "status"], "all VMs", |site| site["unprotected"].as_array().unwrap().len() == count);
+    let run = |node: &landfall_kit::process::Node, line: &str| {
+        let answer = node.call_within(LONG * (2 + count as u32 / 200), line.split(' '));
+        assert_eq!(answer.code, Some(0), "{answer}");
+    };
+    run(p1, "site protect --wait");
+    are_sent(r1, count);
+    p1.lose();
+    eventually(LONG, "home to be silent", || r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string());
+    run(r1, "site failover Home --yes");
+    assert_eq!(r1.cli(["site", "status"])["peers"][0]["failed_over"], count);
+    if landfall_kit::rounds(0, 1) == 0 {
+        return landfall_kit::say_skipped("the failback of many VMs", "it belongs to the long form");
+    }
+    p1.start();
+    p1.wait_ready();
+    until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
+    run(p1, "site failback --yes");
+    assert_eq!(p1.cli(["site", "status"])["peers"][0]["sent"], count);
+}

@@ -1,0 +1,217 @@
+//! What clusters have beside libvirt: a real Ceph, encrypted images, and a real Pacemaker.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use landfall_kit::process::eventually;
+
+use crate::machine::{image, path, uuid};
+use crate::site::{Host, Site, outcome};
+use crate::stage::LONG;
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/clustering");
+const PHRASE: &str = "secret,id=phrase,data=open";
+
+/// Whether these Debian packages are installed; says so if not.
+pub fn has(test: &str, packages: &[&str]) -> bool {
+    let is_there = |package: &&&str| {
+        outcome(Command::new("dpkg-query").args(["-W", "-f", "${Status}", package]))
+            .is_ok_and(|is| is.ends_with(" installed"))
+    };
+    let missing = packages.iter().find(|package| !is_there(package));
+    missing.inspect(|package| landfall_kit::say_skipped(test, &format!("it needs {package}"))).is_none()
+}
+
+/// Gives `hosts` the secret `name`, and returns its element.
+fn secret(hosts: &[Host], name: &str, (kind, usage): (&str, &str), value: &[&str]) -> String {
+    for host in hosts {
+        let file = host.folder().join("secret.xml");
+        fs::write(&file, format!("<secret private='yes'><uuid>{}</uuid>{usage}</secret>", uuid(name))).unwrap();
+        host.virsh(&["secret-define", path(&file)]);
+        fs::write(&file, value[0]).unwrap();
+        host.virsh(&[&["secret-set-value", &uuid(name), "--file", path(&file)], &value[1..]].concat());
+    }
+    format!("<secret type='{kind}' uuid='{}'/>", uuid(name))
+}
+
+fn disk(kind: &str, format: &str, source: &str, target: &str) -> String {
+    format!(
+        "<disk type='{kind}' device='disk'><driver name='qemu' type='{format}'/>{source}<target dev='{target}' \
+         bus='virtio'/></disk>"
+    )
+}
+
+/// A Ceph on the first of some hosts, which all have its key.
+pub struct Ceph<'a> {
+    host: &'a Host,
+    settings: PathBuf,
+    secret: String,
+}
+
+impl<'a> Ceph<'a> {
+    pub const PACKAGES: [&'static str; 5] =
+        ["ceph-mon", "ceph-osd", "ceph-common", "qemu-block-extra", "libvirt-daemon-driver-secret"];
+
+    pub fn start(site: &Site, hosts: &'a [Host]) -> Self {
+        let (host, folder) = (&hosts[0], site.shared("ceph"));
+        let key = host.run(&format!("{SCRIPTS}/ceph"), &[path(&folder), &host.address()]);
+        let secret = secret(hosts, "ceph", ("ceph", "<usage type='ceph'><name>vms</name></usage>"), &[&key]);
+        Self { host, settings: folder.join("ceph.conf"), secret }
+    }
+
+    /// Makes the volume `name` out of a raw file. Gives it as the disk `target`.
+    pub fn volume(&self, name: &str, content: &Path, target: &str) -> String {
+        self.host.run("rbd", &["-c", path(&self.settings), "import", path(content), &format!("vms/{name}")]);
+        let source = format!(
+            "<source protocol='rbd' name='vms/{name}'><host name='{}'/><auth username='qemu'>{}</auth></source>",
+            self.host.address(),
+            self.secret
+        );
+        disk("network", "raw", &source, target)
+    }
+
+    /// Runs a command of `qemu-io` on a volume, past libvirt.
+    #[track_caller]
+    pub fn io(&self, name: &str, command: &str) {
+        let volume = format!("rbd:vms/{name}:conf={}", self.settings.display());
+        let only_reads: &[&str] = if command.starts_with("read") { &["-r"] } else { &[] };
+        self.host.run("qemu-io", &[only_reads, &["-f", "raw", "-c", command, &volume]].concat());
+    }
+}
+
+/// An image that QEMU encrypts.
+pub struct Encrypted {
+    pub file: PathBuf,
+    /// As a disk of a VM.
+    pub disk: String,
+    options: String,
+}
+
+impl Encrypted {
+    /// One of 4 MiB of zeroes, `raw` or `qcow2`, whose secret `hosts` have.
+    pub fn new(hosts: &[Host], folder: &Path, format: &str, target: &str) -> Self {
+        let file = folder.join(format!("{target}.luks"));
+        let (driver, made, prefix) = match format {
+            "raw" => ("luks", "", ""),
+            _ => ("qcow2", "encrypt.format=luks,", "encrypt."),
+        };
+        let made = format!("{made}{prefix}key-secret=phrase,{prefix}iter-time=10");
+        // QEMU gives up if its measurement of the processor took no time that it could see.
+        eventually(LONG, "an encrypted image", || {
+            outcome(Command::new("qemu-img").args([
+                "create",
+                "--object",
+                PHRASE,
+                "-f",
+                driver,
+                "-o",
+                &made,
+                path(&file),
+                "4M",
+            ]))
+        });
+        let options = format!("driver={driver},{prefix}key-secret=phrase,file.filename={}", file.display());
+        let usage = format!("<usage type='volume'><volume>{}</volume></usage>", file.display());
+        let secret = secret(hosts, target, ("passphrase", &usage), &["open", "--plain"]);
+        let source =
+            format!("<source file='{}'><encryption format='luks'>{secret}</encryption></source>", file.display());
+        let made = Self { disk: disk("file", format, &source, target), file, options };
+        made.io("write -P 0 0 4M");
+        made
+    }
+
+    /// Runs a command of `qemu-io` on what it holds.
+    #[track_caller]
+    pub fn io(&self, command: &str) {
+        let only_reads: &[&str] = if command.starts_with("read") { &["-U", "-r"] } else { &[] };
+        let mut run = Command::new("qemu-io");
+        outcome(run.args(only_reads).args(["--object", PHRASE, "-c", command, "--image-opts", &self.options])).unwrap();
+        assert!(image(&["info", "-U", path(&self.file)]).contains("encrypted: yes"));
+    }
+}
+
+/// A Pacemaker cluster without fencing.
+pub struct Pacemaker<'a>(&'a [Host]);
+
+impl<'a> Pacemaker<'a> {
+    pub const PACKAGES: [&'static str; 4] = ["pacemaker", "pacemaker-cli-utils", "corosync", "resource-agents"];
+
+    pub fn start(hosts: &'a [Host]) -> Self {
+        let members: Vec<String> = hosts.iter().map(|host| format!("{}={}", host.name(), host.address())).collect();
+        for host in hosts {
+            let mut start = host.command(&format!("{SCRIPTS}/pacemaker"));
+            outcome(start.arg(host.folder().join("pacemaker")).args(&members)).unwrap();
+        }
+        let this = Self(hosts);
+        let set = |name, value| outcome(hosts[0].command("crm_attribute").args(["-n", name, "-v", value]));
+        eventually(LONG, "Pacemaker to take a setting", || set("stonith-enabled", "false"));
+        eventually(LONG, "its hosts", || this.status().matches(r#" online="true""#).count() == hosts.len());
+        this
+    }
+
+    /// Has it run the VM that `file` describes, first on its first host. A guest gets `seconds` to shut down.
+    pub fn add(&self, name: &str, file: &Path, seconds: u32) {
+        let site = self.0[0].folder().parent().unwrap().display();
+        let there = format!("qemu+unix:///system?socket={site}/%n/run/libvirt/libvirt-sock");
+        let pairs = |set: &str, pairs: &[(&str, &str)]| {
+            let pair =
+                |(key, value): &(&str, &str)| format!("<nvpair id='{name}-{key}' name='{key}' value='{value}'/>");
+            format!("<{set} id='{name}-{set}'>{}</{set}>", pairs.iter().map(pair).collect::<String>())
+        };
+        let parameters = [("config", path(file)), ("remoteuri", &there), ("migrate_options", "--unsafe")];
+        let times = [("monitor", 2, 60), ("start", 0, 90), ("stop", 0, seconds + 5), ("migrate_to", 0, 90)];
+        let operations = times.map(|(verb, every, most)| {
+            format!("<op id='{name}-{verb}' name='{verb}' interval='{every}s' timeout='{most}s'/>")
+        });
+        let resource = format!(
+            "<primitive id='{name}' class='ocf' provider='heartbeat' type='VirtualDomain'>{}{}<operations>{}</operations>\
+             </primitive>",
+            pairs("instance_attributes", &parameters),
+            pairs(
+                "meta_attributes",
+                &[("allow-migrate", "true"), ("resource-stickiness", "100"), ("target-role", "Stopped")]
+            ),
+            operations.concat()
+        );
+        self.0[0].run("cibadmin", &["--create", "--scope", "resources", "--xml-text", &resource]);
+        let first = format!("<rsc_location id='{name}-at' rsc='{name}' node='{}' score='10'/>", self.0[0].name());
+        self.0[0].run("cibadmin", &["--create", "--scope", "constraints", "--xml-text", &first]);
+        self.enable(name);
+        self.runs(name, Some(self.0[0].name()));
+    }
+
+    pub fn change(&self, name: &str, words: &[&str]) -> String {
+        self.0[0].run("crm_resource", &[&["--resource", name], words].concat())
+    }
+
+    pub fn enable(&self, name: &str) {
+        self.change(name, &["--meta", "-p", "target-role", "-v", "Started"]);
+    }
+
+    fn status(&self) -> String {
+        outcome(self.0[0].command("crm_mon").args(["--output-as=xml", "--inactive", "--failcounts"]))
+            .unwrap_or_default()
+    }
+
+    /// Waits until it manages the VM `name`, has no failure, and runs it on `host`, or is to keep it off.
+    #[track_caller]
+    pub fn runs(&self, name: &str, host: Option<&str>) {
+        eventually(LONG, &format!("Pacemaker to have {name} on {host:?}"), || {
+            let status = self.status();
+            let (_, from) = status.split_once(&format!("<resource id=\"{name}\"")).ok_or(status.clone())?;
+            let own = from.split("resource").take_while(|part| !part.starts_with(" id=") && !part.starts_with('s'));
+            let own = own.collect::<String>();
+            let is_placed = match host {
+                Some(host) => {
+                    own.contains(" role=\"Started\" target_role=\"Started\"")
+                        && own.contains(&format!("name=\"{host}\""))
+                }
+                None => own.contains(" role=\"Stopped\" target_role=\"Stopped\""),
+            };
+            let is_well =
+                own.contains("managed=\"true\"") && !status.contains("<failure ") && !status.contains("fail-count");
+            if is_placed && is_well { Ok(()) } else { Err(status) }
+        });
+    }
+}

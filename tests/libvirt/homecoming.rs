@@ -1,0 +1,101 @@
+//! Whatever has become of a VM's images at home, it does not run from Landfall's folder afterwards.
+
+use std::fs;
+use std::path::Path;
+
+use landfall_kit::process::{Node, eventually};
+use serde_json::json;
+
+use crate::machine::{Disk, Machine, image, path, uuid};
+use crate::site;
+use crate::site::Host;
+use crate::stage::LONG;
+use crate::whole_site::sites;
+
+const POOL: &str = "/var/lib/libvirt/images";
+
+fn source(host: &Host, vm: &str, disk: &str) -> String {
+    let disks = host.virsh(&["domblklist", &uuid(vm)]);
+    disks.lines().find_map(|line| Some(line.trim().strip_prefix(disk)?.trim().to_owned())).unwrap()
+}
+
+fn are_sent(node: &Node, count: usize) {
+    eventually(LONG, "their points", || {
+        let vms = node.cli(["vm", "list"]);
+        vms.as_array().unwrap().iter().filter(|vm| vm["state"] == "replicating").count() == count
+    });
+}
+
+#[test]
+fn a_grown_a_changed_a_missing_and_an_undefined_image_all_come_home() {
+    let Some(site) = site("images come home", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "minute_ms = 30000");
+    let (r1, p1) = (r.first(), p.first());
+    home.run("mkdir", &["-p", POOL]);
+    let [db, gone] = ["db", "gone"].map(|name| Machine::at(&site, home, name));
+    let disks = ["vda", "vdb", "vdc"];
+    let images = disks.map(|disk| db.image(disk, "8M"));
+    db.define(&[0, 1, 2].map(|at| Disk::of(disks[at], &images[at])), "");
+    let left = gone.image("vda", "8M");
+    gone.define(&[Disk::of("vda", &left)], "");
+    [&db, &gone].into_iter().for_each(Machine::start);
+    eventually(LONG, "both to be protected", || p1.cli(["site", "protect"])["replicated"] == 2);
+    are_sent(r1, 2);
+
+    p1.lose();
+    ["db", "gone"].into_iter().for_each(|vm| home.kill_qemu(vm));
+    home.virsh(&["undefine", "gone", "--checkpoints-metadata"]);
+    eventually(LONG, "the failover", || r1.try_cli(["site", "failover", "Home", "--yes"]));
+    away.virsh(&["blockresize", "db", "vda", "16M"]);
+    let there = Machine::at(&site, away, "db");
+    disks.into_iter().for_each(|disk| there.write(disk, 0x22, if disk == "vda" { "12M 1M" } else { "1M 1M" }));
+    Machine::at(&site, away, "gone").write("vda", 0x22, "1M 1M");
+    ["db", "gone"].into_iter().for_each(|vm| _ = away.virsh(&["destroy", vm, "--graceful"]));
+
+    p1.start();
+    p1.wait_ready();
+    for vm in ["db", "gone"] {
+        r1.cli(["failover", "complete", vm]);
+        eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", vm, "--wait"]));
+    }
+    are_sent(p1, 2);
+    home.run("qemu-io", &["-c", "write -P 0x77 3M 4k", path(&images[1])]);
+    fs::remove_file(&images[2]).unwrap();
+    let kept = [&images[1], &left].map(|file| fs::read(file).unwrap());
+    let plan = eventually(LONG, "a way home", || r1.try_cli(["site", "failback", "--dry-run"])).to_string();
+    assert!(plan.contains("db-vdc.qcow2, because") && plan.contains("gone-vda.qcow2"), "{plan}");
+    let done = r1.cli(["site", "failback", "--yes"]);
+    assert!(done["vms"][0]["notes"].to_string().contains("was changed after the VM had left"), "{done}");
+
+    let beside = |name: &str| db.folder.join(name).display().to_string();
+    let now = [("db", "vda"), ("db", "vdb"), ("db", "vdc"), ("gone", "vda")].map(|(vm, disk)| source(home, vm, disk));
+    assert_eq!(
+        now,
+        [beside("vda.qcow2"), beside("db-vdb.qcow2"), beside("db-vdc.qcow2"), format!("{POOL}/gone-vda.qcow2")]
+    );
+    for (file, at) in now.iter().zip(["12M", "1M", "1M", "1M"]) {
+        home.run("qemu-io", &["-U", "-r", "-c", &format!("read -P 0x22 {at} 1M"), file]);
+        assert!(!home.run("qemu-img", &["info", "-U", file]).contains("backing file"));
+    }
+    assert!([&images[1], &left].map(|file| fs::read(file).unwrap()) == kept, "an image with other data was written");
+    assert_eq!(r1.cli(["site", "status", "last"])["state"], json!("succeeded"));
+}
+
+#[test]
+fn no_bitmap_stays_in_a_vm_that_is_off_when_its_replication_ends_but_a_base_is_not_written() {
+    let Some(site) = site("bitmaps of a VM that is off", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
+    let db = Machine::running(&site, host, "db", &["vda", "vdb"]);
+    eventually(LONG, "it to be protected", || p.first().cli(["site", "protect"])["replicated"] == 1);
+    are_sent(r.first(), 1);
+    eventually(LONG, "it to be off", || host.try_virsh(&["destroy", "db", "--graceful"]));
+    let has_bitmaps = |file: &Path| image(&["info", "-U", path(file)]).contains("name: landfall-");
+    let [base, other, clone] = ["vda", "vdb", "clone"].map(|name| db.folder.join(format!("{name}.qcow2")));
+    assert!(has_bitmaps(&base) && has_bitmaps(&other));
+    image(&["create", "-f", "qcow2", "-F", "qcow2", "-b", path(&base), path(&clone)]);
+    let before = fs::read(&base).unwrap();
+    p.first().cli(["vm", "disable", "db"]);
+    eventually(LONG, "the bitmaps to go", || !has_bitmaps(&other));
+    assert!(fs::read(&base).unwrap() == before, "the base of a linked clone was written");
+}

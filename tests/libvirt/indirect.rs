@@ -1,0 +1,194 @@
+//! Disks that only QEMU can open: on Ceph, and encrypted. They are protected as they run, read by a helper while their VM
+//! is off, and written by one on the way home.
+
+use std::fs;
+
+use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::sim::SeededRandom;
+use landfall_kit::{rounds, seed};
+use serde_json::json;
+
+use crate::clustering::{Ceph, Encrypted, has};
+use crate::machine::{Machine, path, xml};
+use crate::oracle::{MIB, Oracle};
+use crate::site::{Host, Site, Users};
+use crate::site_with;
+use crate::stage::{LONG, MAIL, R_CAP, goes_on, listed, reading, shows};
+use crate::trap::{Trap, Victim};
+use crate::whole_site::sites;
+
+const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
+
+/// A running VM on Ceph, a raw encrypted image and an encrypted qcow2 image.
+struct Subject<'a> {
+    machine: Machine<'a>,
+    ceph: Ceph<'a>,
+    volume: String,
+    encrypted: [Encrypted; 2],
+    oracle: Oracle,
+}
+
+impl<'a> Subject<'a> {
+    fn new(site: &'a Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> Self {
+        let (machine, ceph) = (Machine::at(site, &hosts[0], MAIL), Ceph::start(site, hosts));
+        let volume = ceph.volume(MAIL, &machine.file("zeroes", &"\0".repeat(4 * MIB)), "vda");
+        let encrypted = [("raw", "vdb"), ("qcow2", "vdc")]
+            .map(|(format, target)| Encrypted::new(hosts, &machine.folder, format, target));
+        machine.define(&[], &format!("{volume}{}{}", encrypted[0].disk, encrypted[1].disk));
+        machine.start();
+        let mut oracle = Oracle::default();
+        DISKS.into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
+        listed(p.first());
+        let enable = ["vm", "enable", MAIL, "--to", R_CAP, "--recovery-points", "24"];
+        let refused = p.first().try_cli(enable).unwrap_err();
+        assert!(refused.code == "disk_encrypted" && format!("{refused:?}").contains("--decrypted"), "{refused}");
+        p.first().cli([&enable[..], &["--decrypted"]].concat());
+        goes_on(r.first());
+        Self { machine, ceph, volume, encrypted, oracle }
+    }
+
+    fn write(&mut self) {
+        DISKS.into_iter().for_each(|disk| self.oracle.write(&self.machine, disk));
+    }
+
+    fn switch_off(&self) {
+        eventually(LONG, "it to be off", || self.machine.host.try_virsh(&["destroy", MAIL, "--graceful"]));
+    }
+}
+
+fn helpers(host: &Host) -> Vec<String> {
+    host.virsh(&["list", "--name"]).lines().filter(|name| name.contains("helper")).map(str::to_owned).collect()
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Write,
+    /// The VM stays off until its cycles read nothing.
+    Rest,
+    /// It is started while a helper reads it.
+    StartBesideHelper,
+    /// A process dies while a helper is being set up.
+    Kill(Victim),
+}
+
+/// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
+#[test]
+fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays() {
+    let test = "any history of indirect disks";
+    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody).filter(|_| has(test, &Ceph::PACKAGES)) else {
+        return;
+    };
+    let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000\npoint_interval_ms = 0"));
+    let (mut vm, p1) = (Subject::new(&site, &site.hosts()[..1], &r, &p), p.first());
+    let is_idle = || {
+        shows(p1, "a cycle that reads nothing", |shown| {
+            DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0)))
+        })
+    };
+    let steps =
+        [Step::Write, Step::Rest, Step::StartBesideHelper, Step::Kill(Victim::Service), Step::Kill(Victim::Agent)];
+    let random = SeededRandom::new(seed());
+    let drawn = (0..rounds(0, 40)).map(|_| steps[u64::from_le_bytes(random.bytes()) as usize % steps.len()]);
+    for (round, step) in steps.into_iter().chain(drawn).enumerate() {
+        println!("seed {}, round {round}: {step:?}", seed());
+        let before = is_idle()["reading"]["read_whole"].clone();
+        vm.write();
+        match step {
+            Step::Write => {
+                vm.oracle.arrives(&r, "a write");
+                assert_eq!(is_idle()["reading"]["read_whole"], before, "the writes are known");
+                continue;
+            }
+            Step::Rest => {
+                vm.switch_off();
+                vm.oracle.arrives(&r, "the stop");
+                is_idle();
+                let log = || fs::read_dir(host.folder().join("log/qemu")).unwrap().count();
+                let helpers = log();
+                goes_on(r.first());
+                assert_eq!(log(), helpers, "a helper was started for a VM that is off and unchanged");
+            }
+            Step::StartBesideHelper | Step::Kill(_) => {
+                vm.oracle.arrives(&r, "a write");
+                is_idle();
+                let trap = Trap::set(host, "create");
+                vm.switch_off();
+                let trap = trap.sprung();
+                match step {
+                    Step::Kill(victim) => victim.kill(trap, p1, host),
+                    _ => {
+                        // So that the instant stays open. The qcow2 image's lock would refuse the start.
+                        p1.stop_agent();
+                        drop(trap);
+                        eventually(LONG, "a helper for each disk", || helpers(host).len() == DISKS.len());
+                        vm.machine.start();
+                        assert_eq!(helpers(host), [""; 0]);
+                        p1.continue_agent();
+                    }
+                }
+            }
+        }
+        if !matches!(step, Step::StartBesideHelper) {
+            vm.machine.start();
+        }
+        vm.write();
+        vm.oracle.arrives(&r, &format!("{step:?}"));
+        eventually(LONG, "no helper", || helpers(host).is_empty());
+    }
+}
+
+#[test]
+fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
+    let test = "indirect disks come home";
+    let Some(site) = site_with(test, &["p1", "p2", "r1"], Users::Nobody).filter(|_| has(test, &Ceph::PACKAGES)) else {
+        return;
+    };
+    let [home, other, away] = site.hosts() else { panic!("three hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\npoint_interval_ms = 0\nminute_ms = 3000");
+    let (mut vm, r1, p1) = (Subject::new(&site, &site.hosts()[..2], &r, &p), r.first(), p.first());
+    let definition = || {
+        let xml = home.virsh(&["dumpxml", "--inactive", MAIL]);
+        xml[xml.find("<devices>").unwrap()..].to_owned()
+    };
+    let before = definition();
+    vm.write();
+    vm.switch_off();
+    vm.oracle.arrives(&r, "the stop");
+    p1.cli(["failover", "planned", MAIL, "--yes", "--wait"]);
+    eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
+    let there = Machine::at(&site, away, MAIL);
+    DISKS.into_iter().for_each(|disk| there.write(disk, 0x22, "1M 1M"));
+    eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
+
+    let plan = eventually(LONG, "a way home", || r1.try_cli(["site", "failback", "--dry-run"])).to_string();
+    assert!(plan.contains("its disks return to rbd:vms/mail, luks:"), "{plan}");
+    let trap = Trap::set(home, "create");
+    let done = std::thread::scope(|scope| {
+        let run = scope.spawn(|| r1.call_within(LONG, ["site", "failback", "--yes"]));
+        let trap = trap.sprung();
+        let intruder = vm.machine.file("intruder.xml", &xml("intruder", &[], &vm.volume));
+        other.refuses(&["create", path(&intruder), "--paused"], "half written");
+        drop(trap);
+        run.join().unwrap()
+    });
+    assert_eq!(done.code, Some(0), "{done}");
+    assert_eq!(p1.cli(["site", "status", "last"])["vms"][0]["notes"], json!([]));
+    vm.ceph.io(MAIL, "read -P 0x22 1M 1M");
+    vm.encrypted.iter().for_each(|image| image.io("read -P 0x22 1M 1M"));
+    assert_eq!(definition(), before);
+    eventually(LONG, "the bar to end", || {
+        other.try_virsh(&["create", path(&vm.machine.folder.join("intruder.xml")), "--paused", "--autodestroy"])
+    });
+    shows(p1, "it to be protected again", |shown| shown["state"] == "replicating" && shown["role"] == "primary");
+
+    // A volume that somebody has written meanwhile stays as it is.
+    p1.cli(["failover", "planned", MAIL, "--yes", "--wait"]);
+    eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
+    there.write("vda", 0x33, "1M 1M");
+    eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
+    vm.ceph.io(MAIL, "write -P 0x77 3M 4k");
+    let done = eventually(LONG, "the way home", || r1.try_cli(["site", "failback", "--yes"]));
+    assert!(done["vms"][0]["notes"].to_string().contains("was changed after the VM had left"), "{done}");
+    ["read -P 0x77 3M 4k", "read -P 0x22 1M 1M"].into_iter().for_each(|command| vm.ceph.io(MAIL, command));
+    home.run("qemu-io", &["-U", "-r", "-c", "read -P 0x33 1M 1M", path(&vm.machine.folder.join("mail-vda.qcow2"))]);
+}

@@ -1,0 +1,262 @@
+//! Disks whose writes QEMU records in its memory: whatever happens, every point is a state that the disks have had.
+
+use std::fs;
+use std::path::Path;
+
+use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::sim::SeededRandom;
+use landfall_kit::volume::Volume;
+use landfall_kit::{rounds, seed};
+use serde_json::Value;
+
+use crate::machine::{Disk, Machine, image, path};
+use crate::oracle::{MIB, Oracle};
+use crate::site;
+use crate::site::{Host, Site};
+use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, reading, replicated, sent_by, shows};
+use crate::trap::{Trap, Victim};
+
+const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
+
+/// A running VM with a raw file, the volume and a qcow2 image.
+fn mixed<'a>(site: &Site, host: &'a Host, volume: &Volume, mib: usize) -> (Machine<'a>, Oracle) {
+    let machine = Machine::at(site, host, MAIL);
+    let (raw, stored) = (machine.folder.join("vda.raw"), machine.image("vdc", "4M"));
+    image(&["create", "-f", "raw", path(&raw), "4M"]);
+    let block = format!(
+        "<disk type='block'><driver name='qemu' type='raw' cache='none'/><source dev='{}'/>\
+         <target dev='vdb' bus='virtio'/></disk>",
+        volume.device
+    );
+    machine.define(&[Disk { format: "raw", ..Disk::of("vda", &raw) }, Disk::of("vdc", &stored)], &block);
+    machine.start();
+    let mut oracle = Oracle::default();
+    DISKS.into_iter().zip([4, mib, 4]).for_each(|(disk, mib)| oracle.resize(disk, mib * MIB));
+    (machine, oracle)
+}
+
+/// When disks were last compared for want of a bitmap, and why.
+fn read_whole(node: &Node) -> Value {
+    node.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone()
+}
+
+fn is_idle(node: &Node) {
+    shows(node, "a cycle that reads nothing", |shown| DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0))));
+}
+
+/// How many of Landfall's bitmaps the raw disks have, and whether an export is left.
+fn left(host: &Host) -> (usize, bool) {
+    let ask = |command: &str| -> Vec<Value> {
+        let answer = host.virsh(&["qemu-monitor-command", MAIL, &format!(r#"{{"execute":"{command}"}}"#)]);
+        serde_json::from_str::<Value>(&answer).unwrap()["return"].as_array().unwrap().clone()
+    };
+    let nodes = ask("query-named-block-nodes");
+    let bitmaps = nodes.iter().flat_map(|node| node["dirty-bitmaps"].as_array()).flatten();
+    (bitmaps.filter(|bitmap| bitmap["persistent"] == false).count(), !ask("query-block-exports").is_empty())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    /// The other site takes nothing for some cycles, so they are tried again.
+    LoseLine,
+    /// A process dies just after a call that has this word.
+    Kill(Victim, &'static str),
+    Reboot,
+    Grow,
+    SnapshotAndCommit,
+    Copy,
+    ColdStart,
+    /// The VM is off, and the host writes its images.
+    WriteWhileOff,
+    Migrate,
+}
+
+/// Each step, and whether the writes are known across it.
+const STEPS: [(Step, bool); 12] = [
+    (Step::LoseLine, true),
+    (Step::Kill(Victim::Service, "backup-begin"), true),
+    (Step::Kill(Victim::Agent, "backup-dumpxml"), true),
+    (Step::Kill(Victim::Libvirtd, "backup-begin"), true),
+    (Step::Kill(Victim::GuardAndService, "metadata"), false),
+    (Step::Reboot, true),
+    (Step::Grow, false),
+    (Step::SnapshotAndCommit, false),
+    (Step::Copy, false),
+    (Step::ColdStart, false),
+    (Step::WriteWhileOff, false),
+    (Step::Migrate, false),
+];
+
+struct History<'a> {
+    site: &'a Site,
+    r: Cluster,
+    p: Cluster,
+    machine: Machine<'a>,
+    oracle: Oracle,
+    volume: Volume,
+    /// The raw file, and its size.
+    file: (String, usize),
+}
+
+impl History<'_> {
+    fn write(&mut self) {
+        DISKS.into_iter().for_each(|disk| self.oracle.write(&self.machine, disk));
+    }
+
+    /// libvirt refuses much while a cycle has its job.
+    fn virsh(&self, verb: &str, more: &[&str]) {
+        eventually(LONG, verb, || self.machine.host.try_virsh(&[&[verb, MAIL], more].concat()));
+    }
+
+    fn take(&mut self, step: Step, round: usize) {
+        let host = self.machine.host;
+        let new = self.machine.folder.join(format!("{round}.image"));
+        match step {
+            Step::LoseLine => {
+                self.r.first().kill_agent();
+                self.write();
+                shows(self.p.first(), "the line to be missed", |shown| shown["activity"] == "retrying");
+                self.write();
+                self.r.first().start();
+                self.r.first().wait_ready();
+            }
+            Step::Kill(victim, word) => {
+                let trap = Trap::set(host, word);
+                self.write();
+                let trap = trap.sprung();
+                self.write();
+                victim.kill(trap, self.p.node(host.name()), host);
+            }
+            Step::Reboot => self.virsh("reset", &[]),
+            Step::Grow => {
+                self.file.1 += MIB;
+                self.virsh("blockresize", &["vda", &format!("{}B", self.file.1)]);
+                self.oracle.resize("vda", self.file.1);
+            }
+            Step::SnapshotAndCommit => {
+                let spec = format!("--diskspec=vdb,file={}", new.display());
+                let others = ["--diskspec=vda,snapshot=no", "--diskspec=vdc,snapshot=no"];
+                self.virsh("snapshot-create-as", &[&["--disk-only", "--no-metadata", &spec], &others[..]].concat());
+                self.write();
+                self.oracle.arrives(&self.r, "a snapshot");
+                self.write();
+                self.virsh("blockcommit", &["vdb", "--active", "--pivot", "--wait"]);
+            }
+            Step::Copy => {
+                let copy = ["vda", "--dest", path(&new), "--format", "raw", "--transient-job", "--wait", "--pivot"];
+                self.virsh("blockcopy", &copy);
+                self.file.0 = path(&new).to_owned();
+            }
+            Step::ColdStart | Step::WriteWhileOff => {
+                self.virsh("destroy", &["--graceful"]);
+                if step == Step::WriteWhileOff {
+                    self.oracle.arrives(&self.r, "the stop");
+                    is_idle(self.p.first());
+                    self.oracle.write_image(&self.volume.device, "vdb");
+                    self.oracle.arrives(&self.r, "a write to the volume");
+                    self.oracle.write_image(&self.file.0, "vda");
+                }
+                self.machine.start();
+            }
+            Step::Migrate => {
+                let to = self.site.hosts()[..2].iter().find(|other| other.name() != host.name()).unwrap();
+                let there = format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", to.folder().display());
+                self.virsh("migrate", &[&there, "--live", "--persistent", "--undefinesource", "--unsafe"]);
+                self.machine.host = to;
+                ["resume", "suspend"].into_iter().for_each(|verb| self.virsh(verb, &[]));
+                sent_by(self.p.first(), to.name());
+            }
+        }
+    }
+}
+
+/// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
+#[test]
+fn after_any_history_of_raw_disks_every_point_is_right_and_nothing_stays() {
+    let test = "any history of raw disks";
+    let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let (r, p) = clusters(&site);
+    let (machine, oracle) = mixed(&site, &site.hosts()[0], &volume, 4);
+    replicated(&r, &p);
+    let file = (path(&machine.folder.join("vda.raw")).to_owned(), 4 * MIB);
+    let mut history = History { site: &site, r, p, machine, oracle, volume, file };
+    let random = SeededRandom::new(seed());
+    let drawn = (0..rounds(0, 60)).map(|_| STEPS[u64::from_le_bytes(random.bytes()) as usize % STEPS.len()]);
+    for (round, (step, is_tracked)) in STEPS.into_iter().chain(drawn).enumerate() {
+        println!("seed {}, round {round}: {step:?}", seed());
+        is_idle(history.p.first());
+        let before = read_whole(history.p.first());
+        history.write();
+        history.take(step, round);
+        history.write();
+        history.oracle.arrives(&history.r, &format!("{step:?}"));
+        let after = read_whole(history.p.first());
+        assert!(!is_tracked || after == before || after.is_null(), "the writes across {step:?} are known: {after}");
+        eventually(LONG, "two bitmaps for each disk at most", || matches!(left(history.machine.host), (1..=4, false)));
+    }
+    history.p.first().cli(["vm", "disable", MAIL]);
+    eventually(LONG, "no bitmap", || left(history.machine.host) == (0, false));
+}
+
+/// How a VM that was asked to shut down comes to be off.
+type Ending<'a> = &'a dyn Fn(&mut Oracle);
+
+fn sectors_read(volume: &Volume) -> u64 {
+    let name = Path::new(&volume.device).file_name().unwrap();
+    let stat = fs::read_to_string(Path::new("/sys/block").join(name).join("stat")).unwrap();
+    stat.split_whitespace().nth(2).unwrap().parse().unwrap()
+}
+
+#[test]
+fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order() {
+    let test = "the last writes before a shutdown";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 32 << 20) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = mixed(&site, host, &volume, 32);
+    replicated(&r, &p);
+    allow_return(&p);
+    let p1 = p.first();
+    // There is no guest, so its part is played here.
+    let shut_down = |oracle: &mut Oracle, command: &[&str], end: Ending<'_>| {
+        oracle.write(&machine, "vdb");
+        oracle.arrives(&r, "a start");
+        is_idle(p1);
+        let (trap, before) = (Trap::set(host, "shutdown"), read_whole(p1));
+        std::thread::scope(|scope| {
+            scope.spawn(|| p1.cli(command.iter().copied()));
+            let _trap = trap.sprung();
+            DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
+            end(oracle);
+        });
+        before
+    };
+    let in_order = |_: &mut Oracle| _ = host.virsh(&["destroy", MAIL, "--graceful"]);
+    let killed = |_: &mut Oracle| host.kill_qemu(MAIL);
+    // As when the scratch folder is full, or somebody wants the VM for a migration.
+    let aborted = |oracle: &mut Oracle| {
+        host.virsh(&["domjobabort", MAIL]);
+        eventually(LONG, "the job to end", || host.virsh(&["domjobinfo", MAIL]).contains("None"));
+        oracle.write(&machine, "vdb");
+        in_order(oracle);
+    };
+    let endings: [(&str, Ending<'_>); 3] = [("in order", &in_order), ("killed", &killed), ("aborted", &aborted)];
+    for (how, end) in endings {
+        let before = shut_down(&mut oracle, &["vm", "stop", MAIL], end);
+        oracle.arrives(&r, how);
+        goes_on(r.first());
+        assert_eq!(read_whole(p1) == before, how == "in order", "{how}: {}", read_whole(p1));
+        machine.start();
+    }
+
+    let read = std::cell::Cell::new(0);
+    shut_down(&mut oracle, &["failover", "planned", MAIL, "--yes", "--wait"], &|oracle| {
+        host.run("blockdev", &["--flushbufs", &volume.device]);
+        read.set(sectors_read(&volume));
+        in_order(oracle);
+    });
+    let read = (sectors_read(&volume) - read.get()) * 512;
+    assert!(read < 8 << 20, "{read} bytes of the volume were read while the VM was off");
+    oracle.arrives(&r, "a planned failover");
+}
