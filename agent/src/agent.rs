@@ -77,13 +77,13 @@ impl Agent {
         Self::start_from(config.into(), seams, service).await
     }
 
-    /// As [`Agent::start`], with the keys `outside` and `tcp_listen` of the node's whole file.
+    /// As [`Agent::start`], with the keys `outside`, `tcp_listen` and `steps` of the node's whole file.
     pub async fn start_from(
         file: NodeFile,
         seams: Seams,
         service: Option<Arc<dyn VmService>>,
     ) -> Result<Self, Refusal> {
-        let NodeFile { config, outside: address, tcp_listen, .. } = file;
+        let NodeFile { config, outside: address, tcp_listen, steps, .. } = file;
         let external = External { address, tcp_port: tcp_listen.map(|listen| listen.port()), is_given: false };
         let files: Arc<dyn Files> = seams.storage.files(&config.data_dir)?;
         let identity_files = IdentityFiles::new(Arc::clone(&files));
@@ -103,7 +103,7 @@ impl Agent {
         let inner = Inner {
             config: Arc::new(config),
             external,
-            vms: VmSide::new(service, Arc::clone(&clock)),
+            vms: VmSide::new(service, Arc::clone(&clock)).with_steps(steps),
             events: Events::new(clock),
             seams,
             identity_files,

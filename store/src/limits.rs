@@ -106,6 +106,10 @@ pub const FILES_LISTED: usize = 4096;
 pub const SITE_RUNS: usize = 200;
 /// Rows of all those runs together, about 200 bytes each.
 pub const RUN_ROWS: usize = 40_000;
+/// Moments of runs whose steps are remembered, with 4 KiB of output each: two of the largest runs.
+pub const STEP_MOMENTS: usize = 4096;
+/// Gateways of one rule: one for each subnet within it.
+pub const RULE_GATEWAYS: usize = 64;
 
 /// Arrival times that are remembered of a replica beside its kept points: one an hour for two days.
 pub const ARRIVALS: usize = 48;

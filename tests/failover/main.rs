@@ -30,6 +30,7 @@ mod silent;
 mod site;
 mod site_kept;
 mod stage;
+mod steps;
 mod test;
 mod unplanned;
 mod unverified;

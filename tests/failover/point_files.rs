@@ -16,6 +16,8 @@ fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
     let (files, back) = (scratch.path().join("files"), scratch.path().join("back"));
     fs::create_dir_all(files.join("mail")).unwrap();
     fs::write(files.join("mail/a \"b\" | c"), "hello\n").unwrap();
+    std::os::unix::fs::symlink("/mail", files.join("post")).unwrap();
+    let set = rustix::fs::setxattr(files.join("mail"), "user.kept", b"yes", rustix::fs::XattrFlags::empty());
     let image = VmFolder::new("mail").disk("vda", 8 << 20, 1).create_in(&p1.vm_path()).unwrap().join("vda.raw");
     let made = Command::new("/sbin/mke2fs").args(["-q", "-F", "-t", "ext4", "-d"]).args([&files, &image]).status();
     if !made.is_ok_and(|status| status.success()) {
@@ -33,14 +35,26 @@ fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
         return landfall_kit::say_skipped(test, "it needs guestfish");
     }
     assert!(without_root.contains("--file-system: /dev/sda: ext4"), "{without_root}");
-    let listed = ask(&["/mail", "--file-system", "/dev/sda"]);
+    let listed = ask(&["C:\\POST", "--file-system", "/dev/sda"]);
     assert!(listed.stdout.contains("a \"b\" | c"), "{listed}");
     let copy = ["/mail/a \"b\" | c", back.to_str().unwrap(), "--file-system", "/dev/sda"];
     let copied = ask(&copy);
     assert_eq!(fs::read_to_string(back.join("a \"b\" | c")).ok().as_deref(), Some("hello\n"), "{copied}");
     let again = ask(&copy);
     assert!(again.stderr.contains("file_exists"), "{again}");
-    let folder = ask(&["/mail", copy[1], "--file-system", "/dev/sda"]);
-    assert!(back.join("mail.tar").is_file(), "{folder}");
+    let folder = ask(&["/post", copy[1], "--file-system", "/dev/sda"]);
+    let archive = String::from_utf8_lossy(&fs::read(back.join("post.tar")).unwrap_or_default()).into_owned();
+    assert!(archive.contains("hello") && (set.is_err() || archive.contains("user.kept=yes")), "{folder}");
+
+    let mut command = Command::new(r1.program());
+    let mut asking = command.env("LANDFALL_SOCKET", r1.socket()).args(["point", "files", "mail", "/"]).spawn().unwrap();
+    let inspectors = || r1.family().with_argument("--inspector").len();
+    eventually(LONG, "guestfish", || inspectors() > 0);
+    // Stopped, it cannot end by itself.
+    let stopped = r1.family().with_argument("--inspector").iter().map(ToString::to_string).collect::<Vec<_>>();
+    Command::new("/bin/sh").args(["-c", "kill -s STOP \"$@\"", "sh"]).args(stopped.first()).status().unwrap();
+    asking.kill().unwrap();
+    asking.wait().unwrap();
+    eventually(LONG, "guestfish to end with the command", || inspectors() == 0);
     assert_eq!(r1.call(["point", "verify", "mail"]).code, Some(0));
 }

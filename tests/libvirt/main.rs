@@ -33,6 +33,7 @@ mod pacemaker;
 mod raw_disks;
 mod replicas;
 mod replicating;
+mod service;
 mod site;
 mod site_histories;
 mod snapshots;

@@ -193,7 +193,10 @@ fn after_any_history_of_raw_disks_every_point_is_right_and_nothing_stays() {
         history.oracle.arrives(&history.r, &format!("{step:?}"));
         let after = read_whole(history.p.first());
         assert!(!is_tracked || after == before || after.is_null(), "the writes across {step:?} are known: {after}");
-        eventually(LONG, "two bitmaps for each disk at most", || matches!(left(history.machine.host), (1..=4, false)));
+        eventually(LONG, "two bitmaps for each disk at most", || match left(history.machine.host) {
+            (1..=4, false) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
     }
     history.p.first().cli(["vm", "disable", MAIL]);
     eventually(LONG, "no bitmap", || left(history.machine.host) == (0, false));

@@ -17,10 +17,10 @@ use crate::site::{Host, Site, Users};
 use crate::site_with;
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, allow_return, node};
 
-const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
+pub const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
 const SCREEN: &str = "<video><model type='vga'/></video>";
 
-fn adapter(mac: &str) -> String {
+pub fn adapter(mac: &str) -> String {
     format!(
         "<interface type='bridge'><mac address='{mac}'/><source bridge='br0'/><model type='virtio'/><rom enabled='no'/></interface>"
     )

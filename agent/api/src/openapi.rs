@@ -55,6 +55,10 @@ impl Description {
         self.answer("Done.", "application/json", SchemaGenerator::subschema_for::<T>);
     }
 
+    fn read<T: JsonSchema>(&mut self) {
+        self.call::<T>();
+    }
+
     fn feed<T: Events>(&mut self) {
         let meaning = "Server-sent events. The schema is that of each event's data.";
         self.answer(meaning, "text/event-stream", SchemaGenerator::subschema_for::<T::Item>);

@@ -225,7 +225,7 @@ impl Failover {
         let mut terms = self.terms(&run.replica).await?;
         terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
         if is_libvirt(&launch.command) {
-            terms.cables = self.test_networks.plug(&self.node, vm.id, run.id, &folder.switch_ports()).await?;
+            terms.in_drill = self.test_networks.plug(&self.node, vm.id, run.id).await?;
         }
         self.register(run, spec, run_as, &terms).await?;
         let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();

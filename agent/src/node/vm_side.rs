@@ -88,6 +88,8 @@ pub struct VmSide {
     pub offer: Arc<Mutex<Option<Offer>>>,
     /// The findings about marks that keep VMs from starting here.
     pub bars: Arc<Mutex<Vec<Note>>>,
+    /// The folder of the operator's steps, which it runs.
+    pub steps: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
 }
 
@@ -102,8 +104,15 @@ impl VmSide {
             retained,
             offer: Arc::default(),
             bars: Arc::default(),
+            steps: None,
             abilities: Arc::default(),
         }
+    }
+
+    /// The same with a folder of steps.
+    #[must_use]
+    pub fn with_steps(self, steps: Option<std::path::PathBuf>) -> Self {
+        Self { steps, ..self }
     }
 
     /// The service, to be called; refused on a witness.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Sample};
 use landfall_proto::model::PromotionId;
@@ -25,8 +26,8 @@ pub struct Watched {
     pub site: Watcher,
     /// The condition that there is no owner, which each node reports itself.
     pub alone: Watcher,
-    /// What the guests of this node have said in a run, by their failovers.
-    pub guests: BTreeMap<PromotionId, GuestSigns>,
+    /// What the guests of this node have said in a run, by their failovers, and why they do not take their addresses.
+    pub guests: BTreeMap<PromotionId, (GuestSigns, Option<Refusal>)>,
     /// The last day of each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
 }

@@ -23,7 +23,7 @@ use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
 use crate::node::Node;
 use crate::node::sight;
-use crate::site::{overview, room};
+use crate::site::{overview, room, steps};
 use crate::vms::parts::Parts;
 use crate::vms::status;
 use crate::vms::status::notes;
@@ -45,7 +45,8 @@ pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorR
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
     let watched = super::watching::findings(parts);
     let dialled = cap_address::dial(node, &state, end);
-    let (short, site, noted, others, listed, dialled, left) = tokio::join!(
+    let (of_steps, short, site, noted, others, listed, dialled, left) = tokio::join!(
+        timeout_at(end, Box::pin(steps::findings(parts))),
         timeout_at(end, Box::pin(room::findings(parts))),
         timeout_at(end, overview::status(parts)),
         timeout_at(end, notes::findings(node)),
@@ -54,7 +55,8 @@ pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorR
         dialled,
         timeout_at(end, storing::ended(parts))
     );
-    facts.noted = [noted.unwrap_or_default(), watched, short.unwrap_or_default()].concat();
+    facts.noted =
+        [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
     let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
     match left {
         Ok(Ok(left)) => facts.left = left,

@@ -54,7 +54,8 @@ use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::event::{Event, EventQuery};
 use landfall_api::shapes::failover::{FailoverAnswer, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::network::{
-    NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkMapRule, NetworkSet, NetworkStatus,
+    NetworkClear, NetworkMapAdd, NetworkMapCreate, NetworkMapRemove, NetworkMapRule, NetworkMapStatus, NetworkSet,
+    NetworkStatus,
 };
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeStatus};
 use landfall_api::shapes::notice::{NoticeDue, NoticePoll};
@@ -392,7 +393,18 @@ impl Operations for Agent {
         Ok(network::map_list(&self.parts()?.node))
     }
 
-    async fn network_map_add(&self, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
+    async fn network_map_status(&self) -> Result<Vec<NetworkMapStatus>, Refusal> {
+        Ok(network::map_status(&self.parts()?.node))
+    }
+
+    async fn network_map_add(
+        &self,
+        NetworkMapAdd { peer, from, to }: NetworkMapAdd,
+    ) -> Result<NetworkMapRule, Refusal> {
+        Ok(self.network_map_create(NetworkMapCreate { peer, from, to, gateways: vec![], dns: vec![] }).await?.rule)
+    }
+
+    async fn network_map_create(&self, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
         network::map_add(&self.parts()?.node, request).await
     }
 

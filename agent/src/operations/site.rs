@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
+use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
 use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
@@ -133,6 +134,7 @@ impl SiteOperations for Agent {
             run: &run_view::status(&state, Some(id), run, None),
             target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
             screenshots: &screenshots,
+            steps: &Vec::from_iter(state.site.steps_of(id)),
             findings: &findings,
             earlier: earlier.unwrap_or_default(),
         };
@@ -159,6 +161,10 @@ impl SiteOperations for Agent {
             proof: if let GuestSigns::Answers(proof) = signs { Some(proof) } else { None },
             console: vm.spec().filter(|spec| is_libvirt(&spec.launch.command)).map(|_| console),
         })
+    }
+
+    async fn vm_connection(&self, vm: VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
+        site::connecting::ask(&self.parts()?, &vm, request).await
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {

@@ -15,6 +15,7 @@ use landfall_proto::limits::{CONTROL_STREAMS, RUN_FRAME_MAX};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest};
 use landfall_proto::message::control::ControlRequest;
 use landfall_proto::message::join::JoinRequest;
+use landfall_proto::message::site::MemberRequest;
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
 use quinn::{RecvStream, SendStream};
@@ -144,7 +145,18 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
             stream.answer(async |call: RaftFrame| raft_wire::serve(node, &caller, call).await).await
         }
         Alpn::Control => {
-            stream.answer(async |request: ControlRequest| Some(services.parts.answer(&caller, request).await)).await
+            let given_up = stream.send.stopped();
+            let ask = async |request: ControlRequest| {
+                // It changes nothing, and may take hours.
+                let only_reads =
+                    matches!(&request, ControlRequest::Job(_, asked) if matches!(**asked, MemberRequest::Files(_)));
+                tokio::select! {
+                    biased;
+                    answer = services.parts.answer(&caller, request) => Some(answer),
+                    _ = given_up, if only_reads => None,
+                }
+            };
+            stream.answer(ask).await
         }
         Alpn::Broker => match caller.cap() {
             Some(primary) => {

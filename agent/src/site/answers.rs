@@ -11,7 +11,7 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
-use super::{arriving, commit, history, moving, removing, screens, signs};
+use super::{arriving, commit, connecting, history, moving, removing, screens, signs, steps};
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::parts::Parts;
@@ -57,6 +57,10 @@ pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<Mem
             let replicas = parts.replicas.clone();
             MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
         }
+        MemberRequest::Steps(_) => MemberAnswer::Steps(Form, steps::list(&parts.node).await),
+        MemberRequest::Connection(_, vm, verb) => {
+            MemberAnswer::Connection(Form, connecting::here(parts, vm, verb).await?)
+        }
         _ => return Err(unknown_request()),
     }))
 }
@@ -81,6 +85,10 @@ fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> 
     state.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
 }
 
+fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
+    Refusal::new(Class::NotFound, "not_replicated", format!("VM {vm} is not replicated with {with}"))
+}
+
 /// Answers `from`, as its certificate proved it. `None` means done.
 pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
     let (node, state) = (&parts.node, parts.node.state());
@@ -102,13 +110,7 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
-        SiteRequest::Boot(vm, _) => {
-            return Err(Refusal::new(
-                Class::NotFound,
-                "not_replicated",
-                format!("VM {vm} is not replicated with {from}"),
-            ));
-        }
+        SiteRequest::Boot(vm, _) => return Err(not_replicated(vm, from)),
         // These come again every hour, and mostly say nothing new.
         SiteRequest::Plans(mut plans) => {
             plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
@@ -128,6 +130,10 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         SiteRequest::Provenances(_, mut all) => {
             all.retain(|said| state.is_new_provenance(from, said));
             (!all.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), all))
+        }
+        SiteRequest::GuestNetworks(_, mut all) => {
+            all.retain(|(vm, said)| state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(said));
+            (!all.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), all))
         }
         SiteRequest::Gone(_, vms) => {
             let is_new = received(&state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));

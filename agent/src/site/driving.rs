@@ -12,7 +12,9 @@ use landfall_api::shapes::run::RunState;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Command, FailoverStep, Goal, HistoryStep, Progress, RunStep, RunVm, SiteChange, SiteRun};
+use landfall_proto::model::{
+    Command, FailoverStep, Goal, HistoryStep, Moment, Progress, RunStep, RunVm, SiteChange, SiteRun,
+};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
@@ -20,11 +22,13 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::large::{AT_A_TIME, scaled};
-use super::{ask_node, ask_peer, commit, rerouting, starting};
+use super::{ask_node, ask_peer, commit, rerouting, starting, steps};
 use crate::decide::keep::dating;
 use crate::decide::site::run::repeating::may_go_back;
 use crate::decide::site::run::{Order, Other, Situation, last_step, node_of};
 use crate::decide::site::run_view;
+use crate::decide::site::steps::among;
+use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::{question, sight};
 use crate::vms::actions::{failover, proofs, resolving};
 use crate::vms::parts::Parts;
@@ -42,6 +46,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(3);
 /// How many VMs one request asks about: their faults fit into its answer.
 const VMS_A_REQUEST: usize = 32;
+
+/// For how many VMs the steps run at a time.
+const STEPS_AT_A_TIME: usize = 4;
 
 /// Drives every run while this node is the owner.
 pub(super) async fn drive_all(parts: &Parts) {
@@ -61,7 +68,7 @@ pub(super) async fn drive_all(parts: &Parts) {
             () = undriven => {
                 for (number, _) in parts.node.state().site.active().filter(|(number, _)| driven.insert(*number)) {
                     drives.push(Box::pin(async move {
-                        Driver { parts, number, other: Mutex::new(Other::Silent(0)), turns: Semaphore::new(AT_A_TIME) }.drive().await;
+                        Driver::new(parts, number).drive().await;
                         number
                     }));
                 }
@@ -76,9 +83,16 @@ struct Driver<'a> {
     other: Mutex<Other>,
     /// For the orders about single VMs.
     turns: Semaphore,
+    /// For their steps, which must not keep other VMs from starting.
+    step_turns: Semaphore,
 }
 
-impl Driver<'_> {
+impl<'p> Driver<'p> {
+    fn new(parts: &'p Parts, number: u64) -> Self {
+        let [turns, step_turns] = [AT_A_TIME, STEPS_AT_A_TIME].map(Semaphore::new);
+        Self { parts, number, other: Mutex::new(Other::Silent(0)), turns, step_turns }
+    }
+
     fn run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
         state
             .site
@@ -98,6 +112,12 @@ impl Driver<'_> {
         tokio::select! {
             () = self.follow_other() => {}
             () = self.give_orders() => {}
+        }
+        // A run that is cancelled ends at once, and its steps learn that afterwards.
+        let node = &self.parts.node;
+        let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
+        if has_ended && node.state().site.awaits_steps(self.number) && node.owner.acting().is_some() {
+            drop(Box::pin(steps::run(node, self.number, Moment::End)).await);
         }
     }
 
@@ -121,13 +141,17 @@ impl Driver<'_> {
     async fn give_orders(&self) {
         let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
+        let node = &self.parts.node;
+        let has_steps = node.state().level >= HISTORY_SINCE && !steps::list(node).await.is_empty();
         loop {
             let mut look = Box::pin(async move {
                 sleep(pause).await;
                 let state = self.parts.node.state();
                 let run = self.run(&state)?;
                 let signs = self.signs(&state, run).await;
-                Some((self.decide(&state, run, &signs, |situation| situation.orders()), self.interval(run)))
+                let orders = self.decide(&state, run, &signs, |situation| situation.orders());
+                let has_steps = run.arrives && (has_steps || state.site.awaits_steps(self.number));
+                Some((if has_steps { among(&state, self.number, run, orders) } else { orders }, self.interval(run)))
             });
             let mut done = Vec::new();
             let looked = loop {
@@ -138,7 +162,7 @@ impl Driver<'_> {
             };
             let Some((orders, interval)) = looked else { return self.announce_end() };
             // What was decided while an order of the same VM was under way may be outdated.
-            let has_moved = !orders.is_empty();
+            let has_moved = orders.iter().any(|order| !matches!(order, Order::Steps(_)));
             for order in orders.into_iter().filter(|order| busy.insert(order.vm())) {
                 working.push(Box::pin(self.obey(order)));
             }
@@ -195,7 +219,8 @@ impl Driver<'_> {
         let (vm, state) = (order.vm(), self.parts.node.state());
         let Some(run) = self.run(&state) else { return vm };
         let row = vm.and_then(|vm| run.row(vm));
-        let turn = if vm.is_some() { self.turns.acquire().await.ok() } else { None };
+        let turns = if matches!(order, Order::Steps(_)) { &self.step_turns } else { &self.turns };
+        let turn = if vm.is_some() { turns.acquire().await.ok() } else { None };
         let done = self.carry_out(&state, run, row, order).await;
         drop(turn);
         if let Err(refusal) = done {
@@ -214,6 +239,7 @@ impl Driver<'_> {
     async fn carry_out(&self, state: &State, run: &SiteRun, row: Option<&RunVm>, order: Order) -> Result<(), Refusal> {
         let (node, number) = (&self.parts.node, self.number);
         let (row, (progress, step)) = match (order, row) {
+            (Order::Steps(moment), _) => return Box::pin(steps::run(node, number, moment)).await,
             (Order::Release, _) => return commit(node, SiteChange::Release(number)).await,
             (Order::Cancel(why), _) => return commit(node, SiteChange::Cancel(number, why)).await,
             (Order::End, _) | (_, None) => return commit(node, SiteChange::End(number)).await,

@@ -1,11 +1,11 @@
 //! The site as a whole: its plan, the rule that protects it, and its runs. A run is committed, and the owner carries it out
 //! by the steps that single VMs have.
 //!
-//! - `plans`, `sharing`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
+//! - `plans`, `guest_networks`, `sharing`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
 //! - `commands`: beginning, showing and cancelling a run, with the plans of `starting`, `moving` and `arriving`;
 //! - `homeward`, `rerouting`, `adopting`: which VMs a failback takes, giving a VM another destination, or another home;
 //! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
-//! - `driving`: the owner's part; `signs` and `screens`: each node's part;
+//! - `driving` and `steps`: the owner's part; `signs` and `screens`: each node's part; `connecting`: the way into a drill;
 //! - `room`, `removing`: whether the storage has room for the night, and making some;
 //! - `answers`: what other nodes and the other site ask.
 
@@ -13,7 +13,9 @@ pub mod adopting;
 pub mod answers;
 mod arriving;
 pub mod commands;
+pub mod connecting;
 mod driving;
+mod guest_networks;
 pub mod history;
 mod homeward;
 mod keeping;
@@ -29,6 +31,7 @@ pub mod screens;
 mod sharing;
 pub mod signs;
 mod starting;
+pub mod steps;
 
 use std::time::Duration;
 
@@ -51,6 +54,7 @@ pub async fn run(parts: Parts) {
         Box::pin(commands::drill_on_schedule(&parts)),
         Box::pin(signs::ask_guests(&parts)),
         Box::pin(plans::observe(&parts)),
+        Box::pin(guest_networks::learn(&parts.node)),
         Box::pin(sharing::share(&parts)),
         Box::pin(protecting::protect_new_vms(&parts)),
         Box::pin(keeping::keep(&parts)),

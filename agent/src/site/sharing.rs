@@ -77,6 +77,8 @@ fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteReques
         news.push(SiteRequest::Stuck(Form, those(&|vm| state.site.stuck.contains(&vm))));
         let provenances = sent().filter_map(|vm| state.provenance(vm)).collect();
         news.extend(in_parts(provenances, |some| SiteRequest::Provenances(Form, some)));
+        let guests = sent().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
+        news.extend(in_parts(guests, |some| SiteRequest::GuestNetworks(Form, some)));
     }
     news.extend(in_parts(plans, SiteRequest::Plans).chain(in_parts(proofs, SiteRequest::Proofs)));
     news

@@ -9,7 +9,7 @@ use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
 use landfall_store::State;
 use landfall_vm::service::VmState;
-use landfall_vm::site::{Guest, GuestQuestion};
+use landfall_vm::site::{Addressed, Guest, GuestQuestion};
 use tokio::time::{Instant, sleep};
 
 use super::{minutes, screens};
@@ -36,13 +36,14 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     let runs = |report: &landfall_vm::service::VmReport| {
         report.vm.id == running_vm(run, row) && report.state == VmState::Running
     };
-    let guest = row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned());
+    let (guest, unaddressed) =
+        row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     Signs {
         step: figures.step,
         running: parts.node.vms.vms().map(|reports| reports.iter().any(runs)),
         is_sent: sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some() && sender.fault.is_none()),
-        fault: figures.fault.or(sender.and_then(|sender| sender.fault)),
-        guest: guest.unwrap_or_default(),
+        fault: unaddressed.or(figures.fault).or(sender.and_then(|sender| sender.fault)),
+        guest,
         ..parts.failover.home_signs(vm)
     }
 }
@@ -81,7 +82,7 @@ pub(super) async fn ask_guests(parts: &Parts) {
     let is_new = |(id, _): &(PromotionId, VmId)| !parts.watch.lock().guests.contains_key(id);
     while states.wait_for(|state| booting(state, parts).iter().any(is_new)).await.is_ok() {
         for (id, vm) in booting(&parts.node.state(), parts).into_iter().filter(is_new) {
-            parts.watch.lock().guests.insert(id, GuestSigns::Unknown);
+            parts.watch.lock().guests.insert(id, (GuestSigns::Unknown, None));
             let own = parts.clone();
             parts.node.tasks.spawn(async move {
                 follow(&own, id, vm).await;
@@ -93,26 +94,56 @@ pub(super) async fn ask_guests(parts: &Parts) {
 
 async fn follow(parts: &Parts, id: PromotionId, vm: VmId) {
     let node = &parts.node;
-    let (mut pictured, mut open_since, mut has_answered) = (None::<Instant>, None, false);
+    let mut pictured = None::<Instant>;
+    let mut open_since = None;
+    let mut has_answered = false;
     loop {
         let state = node.state();
         let is_it =
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
         let Some((run, row)) = state.site.run_of(vm).filter(is_it) else { return };
         if let Some(signs) = ask(parts, &state, (run, row), &mut open_since, has_answered).await {
+            let (signs, unaddressed) = with_addresses(parts, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
             // The picture comes first, because the answer may end the VM.
             if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
                 screens::take(node, run.token, vm, running_vm(run, row)).await;
                 pictured = Some(Instant::now());
             }
-            parts.watch.lock().guests.insert(id, signs);
+            parts.watch.lock().guests.insert(id, (signs, unaddressed));
         }
         sleep(ASK_INTERVAL).await;
     }
 }
 
-/// `open_since` is when one of the usual ports was first found open.
+/// A guest that is to get addresses is ready once it has them. Also returns why it does not take them.
+async fn with_addresses(
+    parts: &Parts,
+    vm: VmId,
+    signs: GuestSigns,
+    open_since: &mut Option<Instant>,
+) -> (GuestSigns, Option<Refusal>) {
+    let addressed = async { parts.node.vms.service()?.give_addresses(vm).await }.await;
+    let waiting = || GuestSigns::Silent("its new addresses".to_owned());
+    match (addressed.unwrap_or(Addressed::Silent), signs) {
+        (Addressed::Failed(refusal), answers @ GuestSigns::Answers(_)) => (answers, Some(refusal)),
+        (Addressed::Failed(refusal), _) => (GuestSigns::Answers("guest agent".to_owned()), Some(refusal)),
+        (Addressed::Has(addresses), GuestSigns::Answers(proof)) => {
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            (GuestSigns::Answers(format!("{proof}, at {}", addresses.join(", "))), None)
+        }
+        (Addressed::Pending, GuestSigns::Answers(_)) => (waiting(), None),
+        // A port may open before the agent starts, or the guest may have none and cloud-init instead.
+        (Addressed::Silent, GuestSigns::Answers(_))
+            if open_since.get_or_insert_with(Instant::now).elapsed() < minutes(&parts.node, 1) =>
+        {
+            (waiting(), None)
+        }
+        (_, signs) => (signs, None),
+    }
+}
+
+/// `open_since` is when a port was first found open.
 async fn ask(
     parts: &Parts,
     state: &State,

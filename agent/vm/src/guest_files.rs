@@ -8,8 +8,9 @@ use std::process::Stdio;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{self, fault};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::process::Command;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinHandle;
 
 use crate::site::{FilesQuestion, FoundFiles};
 
@@ -19,43 +20,53 @@ const LISTING_MAX: usize = 48 << 10;
 /// The most bytes that are kept of what `guestfish` prints.
 const OUTPUT_MAX: u64 = 32 << 20;
 
-/// Lists or copies a file.
+const UNPACK: &str = "Owners, access lists, attributes and labels are in it. As root, `tar -xpf FILE --acls --selinux \
+                      --xattrs --xattrs-include='*' --numeric-owner` restores them.";
+const CONTENT_ONLY: &str =
+    "It has the content alone. Copy its folder for its owner, access list, attributes and label.";
+
+/// Lists or copies a file. Dropping this ends `guestfish`.
 pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
     let path = guest_path(&asked.path)?;
-    let Some(folder) = &asked.folder else {
-        // With the slash a link to a folder is followed, and a file is refused.
-        let (within, itself) = (literal(&format!("{}/", path.trim_end_matches('/'))), literal(&path));
-        let (output, said) =
-            run(asked, &format!("is-dir {itself} followsymlinks:true\n-ll {within}\n-ll {itself}\n")).await?;
-        return listing(&output).ok_or_else(|| not_found(&path, &said));
-    };
     let name = Path::new(&path).file_name().map_or("root".into(), |name| name.to_string_lossy());
     // A folder comes as an archive: the guest decides the names, links and owners in it.
-    let places = [folder.join(&*name), folder.join(format!("{name}.tar"))];
-    if let Some(there) = places.iter().find(|place| place.symlink_metadata().is_ok()) {
+    let places =
+        asked.folder.as_ref().map(|folder| (folder, [folder.join(&*name), folder.join(format!("{name}.tar"))]));
+    if let Some(there) = places.iter().flat_map(|(_, places)| places).find(|place| place.symlink_metadata().is_ok()) {
         let message = format!("{} already exists", quoted(&there.to_string_lossy()));
         let refusal = Refusal::new(Class::Refused, "file_exists", message).field("dir");
         return Err(refusal.remedy("copy into another folder, or move the file away"));
     }
+    let mut fish = mounted(asked).await?;
+    let unreadable = |said: String| not_found(&path, &said);
+    let from = literal(&real_path(&mut fish, &path).await.map_err(unreadable)?);
+    let Some((folder, places)) = places else {
+        return Ok(listing(&fish.ask(&format!("ll {from}")).await.map_err(unreadable)?));
+    };
     fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
     let work = tempfile::Builder::new().prefix(".landfall-").tempdir_in(folder);
     let work = work.map_err(|error| fault("create a folder in", folder, &error))?;
     let copy = work.path().join("copy");
-    let (from, to) = (literal(&path), literal(&copy.to_string_lossy()));
-    // Each command ends the script if it fails, so the last word says that the copy is whole.
-    let (output, said) =
-        run(asked, &format!("is-dir {from} followsymlinks:true\ndownload {from} {to}\necho whole\n")).await?;
-    let (place, output, said) = match output.starts_with("true") {
+    let to = literal(&copy.to_string_lossy());
+    let (place, command, note) = match fish.ask(&format!("is-dir {from}")).await.map_err(unreadable)? == "true" {
         true => {
-            let (output, said) = run(asked, &format!("tar-out {from} {to}\necho whole\n")).await?;
-            (&places[1], output, said)
+            (&places[1], format!("tar-out {from} {to} numericowner:true xattrs:true selinux:true acls:true"), UNPACK)
         }
-        false => (&places[0], output, said),
+        false => (&places[0], format!("download {from} {to}"), CONTENT_ONLY),
     };
-    if !output.ends_with("whole\n") {
-        return Err(not_found(&path, &said));
+    fish.ask(&command).await.map_err(unreadable)?;
+    Ok(FoundFiles { lines: vec![note.to_owned()], ..place_copy(&copy, place)? })
+}
+
+/// `path` without links, as the guest would follow them: `ll` and `tar-out` would leave its root. Failing that, the path
+/// that differs only in case, as Windows finds it.
+async fn real_path(fish: &mut Guestfish, path: &str) -> Result<String, String> {
+    let exact = fish.ask(&format!("-realpath {}", literal(path))).await?;
+    if !exact.is_empty() {
+        return Ok(exact);
     }
-    place_copy(&copy, place)
+    let spelled = fish.ask(&format!("case-sensitive-path {}", literal(path))).await?;
+    fish.ask(&format!("realpath {}", literal(&spelled))).await
 }
 
 fn place_copy(copy: &Path, place: &Path) -> Result<FoundFiles, Refusal> {
@@ -75,6 +86,7 @@ fn guest_path(text: &str) -> Result<String, Refusal> {
         [letter, b':', ..] if letter.eq_ignore_ascii_case(&b'c') => {
             format!("/{}", text[2..].replace('\\', "/").trim_start_matches('/'))
         }
+        [b'\\', ..] => text.replace('\\', "/"),
         _ => text.to_owned(),
     };
     if !path.starts_with('/') || path.len() > 4096 || path.contains(char::is_control) {
@@ -88,16 +100,16 @@ fn literal(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
-/// The lines of `ll` after the answer of `is-dir`. A folder is listed twice, and each listing ends with an empty line.
-fn listing(output: &str) -> Option<FoundFiles> {
-    let all = output.lines().skip(1).take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("total "));
+/// The lines of `ll`.
+fn listing(output: &str) -> FoundFiles {
+    let all = output.lines().filter(|line| !line.is_empty() && !line.starts_with("total "));
     let mut found = FoundFiles::default();
     let mut bytes = 0;
     for line in all.map(|line| line.replace(" /sysroot/", " /")) {
         bytes += line.len() + 8;
         if bytes <= LISTING_MAX { found.lines.push(line) } else { found.left_out += 1 }
     }
-    (!found.lines.is_empty()).then_some(found)
+    found
 }
 
 fn not_found(path: &str, said: &str) -> Refusal {
@@ -107,66 +119,105 @@ fn not_found(path: &str, said: &str) -> Refusal {
         .remedy("list its folder with `landfall point files VM FOLDER`, or choose another point with --point")
 }
 
-/// What a script prints, and its errors. Refused if the guest's file systems cannot be mounted.
-async fn run(asked: &FilesQuestion, script: &str) -> Result<(String, String), Refusal> {
-    const MOUNTED: &str = "mounted\n";
-    let script = match &asked.file_system {
-        Some(device) => format!("run\nmount-ro {} /\necho {MOUNTED}{script}", literal(device)),
-        None => format!("echo {MOUNTED}{script}"),
-    };
-    let (output, said) = guestfish(&asked.disks, asked.file_system.is_none(), &script).await?;
-    if let Some(output) = output.strip_prefix(MOUNTED) {
-        return Ok((output.to_owned(), said));
-    }
-    let (listed, failure) = guestfish(&asked.disks, false, "run\nlist-filesystems\n").await?;
+/// A `guestfish` with the guest's file systems.
+async fn mounted(asked: &FilesQuestion) -> Result<Guestfish, Refusal> {
+    let mut fish = Guestfish::start(&asked.disks, asked.file_system.is_none())?;
+    let mount = asked.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", literal(device)));
+    let Err(said) = fish.ask(&mount.unwrap_or_default()).await else { return Ok(fish) };
+    let listed = Guestfish::start(&asked.disks, false)?.ask("run\nlist-filesystems").await.map_err(|failure| {
+        let message = format!("guestfish does not start: {:.500}", failure.trim().replace('\n', " "));
+        Refusal::new(Class::Failed, "guestfish_failed", message).remedy("`libguestfs-test-tool` shows why")
+    })?;
+    Err(unmountable(&said, &listed))
+}
+
+fn unmountable(said: &str, listed: &str) -> Refusal {
+    const EXPORT: &str = "`landfall point export` writes the disks whole";
     let found: Vec<&str> =
         listed.lines().filter(|line| !line.ends_with(": unknown") && !line.ends_with(": swap")).collect();
-    if listed.is_empty() && !failure.is_empty() {
-        let message = format!("guestfish does not start: {:.500}", failure.trim().replace('\n', " "));
-        return Err(Refusal::new(Class::Failed, "guestfish_failed", message).remedy("`libguestfs-test-tool` shows why"));
+    let has_ntfs = found.iter().any(|line| line.ends_with(": ntfs"));
+    if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| said.contains(words)) {
+        let message = "the guestfish of this host does not read NTFS; RHEL builds it so";
+        return Refusal::new(Class::Refused, "ntfs_unsupported", message)
+            .remedy(format!("{EXPORT}; attach them to a VM"));
     }
-    let why = said.lines().next().unwrap_or_default();
-    let remedy = match found.is_empty() {
-        true => "the disks have no file system that can be read; `landfall point export` writes them whole".to_owned(),
-        false => format!("name one with --file-system: {:.1000}", found.join(", ")),
+    let remedy = match (found.is_empty(), has_ntfs) {
+        (true, _) => format!("the disks have no file system that can be read; {EXPORT}"),
+        (_, true) => {
+            format!("name one with --file-system: {:.1000}. RHEL's guestfish refuses NTFS: {EXPORT}", found.join(", "))
+        }
+        _ => format!("name one with --file-system: {:.1000}", found.join(", ")),
     };
-    let message = format!("the guest's files cannot be mounted: {why:.300}");
-    Err(Refusal::new(Class::NotFound, "no_file_system", message).field("file_system").remedy(remedy))
+    let message = format!("the guest's files cannot be mounted: {:.300}", said.lines().next().unwrap_or_default());
+    Refusal::new(Class::NotFound, "no_file_system", message).field("file_system").remedy(remedy)
 }
 
-async fn guestfish(disks: &[PathBuf], inspects: bool, script: &str) -> Result<(String, String), Refusal> {
-    let mut command = Command::new("guestfish");
-    // The format is named, so that nothing a guest has written decides it. By way of libvirt the files would be relabelled.
-    command.args(["--ro", "--format=qcow2"]).env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C");
-    disks.iter().for_each(|disk| _ = command.arg("--add").arg(disk));
-    command.args(inspects.then_some("--inspector"));
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|error| {
-        Refusal::new(Class::Failed, "guestfish_missing", format!("guestfish cannot be run: {error}")).remedy(
-            "install it on the node that holds the replica: `apt install guestfish` on Debian and Ubuntu, `dnf install \
-             libguestfs` on RHEL",
-        )
-    })?;
-    if let Some(mut input) = child.stdin.take() {
-        // One that has ended already says why.
-        _ = input.write_all(script.as_bytes()).await;
-    }
-    let printed = tokio::join!(text(child.stdout.take()), text(child.stderr.take()));
-    _ = child.wait().await;
-    Ok(printed)
+/// One `guestfish`. It ends at the first command that fails, unless that begins with `-`.
+struct Guestfish {
+    _process: Child,
+    input: Option<ChildStdin>,
+    output: Option<BufReader<ChildStdout>>,
+    errors: Option<JoinHandle<String>>,
+    /// Ends each answer. No guest can know it.
+    end: String,
 }
 
-async fn text(stream: Option<impl AsyncRead + Unpin>) -> String {
-    let mut bytes = Vec::new();
-    if let Some(stream) = stream {
-        _ = stream.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
+impl Guestfish {
+    fn start(disks: &[PathBuf], inspects: bool) -> Result<Self, Refusal> {
+        let mut command = Command::new("guestfish");
+        // The format is named, so that nothing a guest has written decides it. By way of libvirt the files would be relabelled.
+        command.args(["--ro", "--format=qcow2"]).env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C");
+        disks.iter().for_each(|disk| _ = command.arg("--add").arg(disk));
+        command.args(inspects.then_some("--inspector"));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().map_err(|error| {
+            Refusal::new(Class::Failed, "guestfish_missing", format!("guestfish cannot be run: {error}")).remedy(
+                "install it on the node that holds the replica: `apt install guestfish` on Debian and Ubuntu, `dnf \
+                 install libguestfs` on RHEL",
+            )
+        })?;
+        let errors = process.stderr.take().map(|errors| {
+            tokio::spawn(async move {
+                let mut bytes = Vec::new();
+                _ = errors.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
+                String::from_utf8_lossy(&bytes).into_owned()
+            })
+        });
+        let (input, output) = (process.stdin.take(), process.stdout.take().map(BufReader::new));
+        Ok(Self { _process: process, input, output, errors, end: format!("{}\n", uuid::Uuid::new_v4()) })
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+
+    /// What `commands` print; or, if one has failed, all errors so far.
+    async fn ask(&mut self, commands: &str) -> Result<String, String> {
+        let mut bytes = Vec::new();
+        if let Some((input, output)) = self.input.as_mut().zip(self.output.as_mut()) {
+            // One that has ended already says why.
+            _ = input.write_all(format!("{commands}\necho {}", self.end).as_bytes()).await;
+            let mut output = output.take(OUTPUT_MAX);
+            while let Ok(1..) = output.read_until(b'\n', &mut bytes).await {
+                if let Some(answer) = bytes.strip_suffix(self.end.as_bytes()) {
+                    return Ok(String::from_utf8_lossy(answer.strip_suffix(b"\n").unwrap_or(answer)).into_owned());
+                }
+            }
+        }
+        (self.input, self.output) = (None, None);
+        let Some(errors) = self.errors.take() else { return Err(String::new()) };
+        Err(errors.await.unwrap_or_default())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The words are those of the libguestfs FAQ.
+    #[test]
+    fn a_guestfish_that_refuses_ntfs_is_named_with_the_way_around_it() {
+        let refused = unmountable("libguestfs: error: mount: unsupported filesystem type", "/dev/sda2: ntfs");
+        let uninspected = unmountable("guestfish: no operating system was found on this disk", "/dev/sda2: ntfs");
+        assert_eq!(refused.code, "ntfs_unsupported");
+        assert!([refused, uninspected].iter().all(|one| one.remedy.as_ref().unwrap().contains("point export")));
+    }
 
     #[test]
     fn a_path_stays_one_argument_and_is_read_as_people_write_it() {

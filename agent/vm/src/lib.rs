@@ -3,6 +3,7 @@
 
 pub mod aside;
 pub mod attach;
+pub mod cable;
 pub mod config;
 pub mod directory;
 mod domain_disks;
@@ -13,12 +14,14 @@ mod guest_files;
 pub mod instant;
 pub mod launching;
 pub mod libvirt;
+pub mod loopback;
 pub mod naming;
 mod processes;
 pub mod retired;
 pub mod service;
 pub mod site;
 pub mod standstill;
+pub mod steps;
 pub(crate) mod vm_path;
 mod xml;
 

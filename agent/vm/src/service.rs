@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId};
 use landfall_proto::message::control::Consistency;
-use landfall_proto::model::{PromotionId, VmSpec};
+use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::site::{
-    Bars, Cable, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
+    Addressed, Bars, Cable, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
 };
+use crate::steps::StepCall;
 
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
@@ -185,6 +186,24 @@ pub trait VmService: Send + Sync + 'static {
         Ok(Guest::default())
     }
 
+    /// What the guest of a running VM has, and how that can be changed; `None` if this service cannot tell just now.
+    async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
+        let _ = vm;
+        Ok(None)
+    }
+
+    /// Gives a guest the addresses of its failover for this boot, unless it has them.
+    async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
+        let _ = vm;
+        Ok(Addressed::Unplanned)
+    }
+
+    /// Runs one of the node's steps.
+    async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
+        let _ = call;
+        Err(not_supported("run steps", "VmService::run_step"))
+    }
+
     /// Keeps every VM from starting with the old images of `vm`, durably, in place of those that were reserved before.
     /// Refused if another VM uses one, or if `vm` could not run from them here.
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
@@ -284,8 +303,13 @@ pub struct Terms {
     pub left_by: Option<String>,
     /// The disks whose own images here hold the point, and are to be used. The run has no images for them.
     pub own_disks: Vec<DiskTarget>,
-    /// How the adapters of a test reach the test network. Without a cable an adapter is on none.
+    /// How the adapters of a test reach the test network of an agent of version 0.2.
     pub cables: Vec<Cable>,
+    /// Whether each adapter of a test gets a [cable](crate::cable). Without one it is on no network.
+    pub in_drill: bool,
+    /// The port of loopback at which the service has the cable of each adapter.
+    #[serde(skip)]
+    pub(crate) cable_ports: BTreeMap<String, u16>,
     /// Whether another node writes the images that are reserved, and this one only bars them.
     pub for_other_node: bool,
     /// Whether Pacemaker ran the VM here. The service knows that itself.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 pub use landfall_proto::message::site::FoundFiles;
+use landfall_proto::model::HostAddress;
 use landfall_replica::evidence::{self, Uses};
 pub use landfall_replica::evidence::{FileUse, User};
 use serde::{Deserialize, Serialize};
@@ -76,7 +77,26 @@ pub struct Guest {
     pub is_open: Option<bool>,
 }
 
-/// How one adapter of a test reaches the test network: by UDP between two ports of loopback.
+/// Whether a guest has the addresses of its failover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Addressed {
+    /// It is to have none, or has no channel for an agent.
+    Unplanned,
+    /// Its agent does not answer.
+    Silent,
+    /// Not yet.
+    Pending,
+    /// Its agent lists them.
+    Has(Vec<HostAddress>),
+    /// It does not take them.
+    Failed(Refusal),
+}
+
+/// The code of [`Addressed::Failed`].
+pub const ADDRESSES_NOT_SET: &str = "addresses_not_set";
+
+/// How one adapter of a test reaches the test network of an agent of version 0.2: by UDP between two ports of loopback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cable {
     /// The adapter's hardware address, in lower case.

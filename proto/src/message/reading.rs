@@ -95,6 +95,7 @@ impl Note {
             "vm_still_locked",
             "snapshots_left_behind",
             "pacemaker_file_outdated",
+            "addresses_not_set",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
-use crate::model::{Boot, DiskSpec, PointName, PromotionId, Proven, SiteRun, VmPlan};
+use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
 /// A request of a paired cluster. It only ever concerns VMs that are replicated between the two.
@@ -50,6 +50,8 @@ pub enum SiteRequest {
     Provenances(Form<5>, Vec<crate::model::Provenance>),
     /// Exactly these VMs cannot be sent until a person mends them.
     Stuck(Form<5>, Vec<VmId>),
+    /// The guests of our VMs have said so.
+    GuestNetworks(Form<5>, Vec<(VmId, GuestNetwork)>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -115,6 +117,39 @@ pub enum MemberRequest {
     RemovePoints(Form<5>, VmId, Vec<PointName>),
     /// How much room do your storage locations have?
     Room(Form<5>),
+    /// Which steps do you have?
+    Steps(Form<5>),
+    /// Do this with a TCP connection to your copy of this VM in a drill.
+    Connection(Form<5>, VmId, ConnectionVerb),
+}
+
+/// What is done with a TCP connection to a copy in a drill. Each has a number, and counts its bytes in both directions,
+/// so that a request that is lost or repeated never changes what is passed on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConnectionVerb {
+    /// Only finds out whether this port is open.
+    Try(u16),
+    /// Opens one to this port.
+    Open(u16),
+    /// After so many bytes, it sends as many of these as the copy takes within a second. None end that direction.
+    Send(u64, u64, Vec<u8>),
+    /// After so many bytes, it waits a second for more.
+    Receive(u64, u64),
+    /// Ends it.
+    Close(u64),
+}
+
+/// What has come of a [`ConnectionVerb`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionNews {
+    /// The number of the connection.
+    pub connection: u64,
+    /// How many of the bytes were sent.
+    pub sent: u64,
+    /// What was received.
+    pub received: Vec<u8>,
+    /// Whether the copy sends no more.
+    pub has_ended: bool,
 }
 
 /// The room at one storage location of a node.
@@ -159,7 +194,7 @@ pub struct FilesRequest {
 /// What was found of a guest's file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundFiles {
-    /// The listing, as `ls -l` writes it.
+    /// The listing, as `ls -l` writes it; for a copy, what to know of it.
     pub lines: Vec<String>,
     /// How many more lines there are.
     pub left_out: u64,
@@ -247,6 +282,10 @@ pub enum MemberAnswer {
     Freed(Form<5>, u64),
     /// To Room.
     Room(Form<5>, Vec<StorageRoom>),
+    /// To Steps.
+    Steps(Form<5>, Vec<StepFile>),
+    /// To Connection.
+    Connection(Form<5>, ConnectionNews),
 }
 
 // The names under which these were released.

@@ -12,6 +12,7 @@ mod cap_address;
 mod command;
 mod compression;
 mod external;
+mod guest_network;
 mod history;
 mod home;
 mod member;
@@ -22,6 +23,7 @@ mod promotion;
 mod relationship;
 mod right;
 mod site;
+mod steps;
 mod succession;
 mod vm;
 
@@ -35,10 +37,11 @@ pub use cap_address::CapAddress;
 pub use command::{Answer, Command, Outcome, Proposal};
 pub use compression::Compression;
 pub use external::{External, HOST_MAX, HostPort};
+pub use guest_network::{GuestAdapter, GuestNetwork, Readdressing};
 pub use history::{Dating, HistoryStep, OldCopy, Provenance, Rewind};
 pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
-pub use network::{NetworkChange, NetworkRule};
+pub use network::{NetworkChange, NetworkRule, RuleServers};
 pub use plan::{Attachment, Boot, KeptPoint, Profile, Protection, Proven, VmPlan};
 pub use promotion::{
     Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, LossIfDied, PointName, Promotion,
@@ -47,5 +50,6 @@ pub use promotion::{
 pub use relationship::{Frequency, Handover, Joiner, Primary, Replica, Stop};
 pub use right::{Right, UnknownRight};
 pub use site::{Goal, Progress, RunOptions, RunStep, RunVm, SiteChange, SiteRun};
+pub use steps::{Moment, StepFile, StepOutcome};
 pub use succession::{CaLine, Succession};
 pub use vm::{Adapter, AdapterKind, DiskSpec, Launch, LaunchImage, VmSpec};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Fqdn, VmId};
-use crate::model::{Addresses, Family, Subnet};
+use crate::model::{Addresses, Family, IpAddr, Subnet};
 
 /// Addresses of VMs that come from a peer: an address in `from` there becomes the one with the same host bits in `to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,15 @@ pub struct NetworkRule {
     pub from: Subnet,
     /// The subnet here, of the same length.
     pub to: Subnet,
+}
+
+/// What a rule gives the guests in place of their own gateways and name servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleServers {
+    /// Each is for the guests in whose subnet it is.
+    pub gateways: Vec<IpAddr>,
+    /// The name servers.
+    pub dns: Vec<IpAddr>,
 }
 
 /// A change of failover addresses.

@@ -6,8 +6,8 @@ use super::plan::shorten;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Level};
 use crate::model::{
-    Boot, Dating, FailoverStep, HistoryStep, LaunchImage, PointName, Profile, PromotionId, Protection, Proven,
-    Provenance, Rewind, VmPlan,
+    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, LaunchImage, Moment, NetworkRule, PointName, Profile,
+    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, StepOutcome, VmPlan,
 };
 use crate::refusal::Refusal;
 
@@ -320,4 +320,10 @@ pub enum SiteChange {
     Bar(Form<5>, MemberId, VmId, PromotionId, Vec<LaunchImage>),
     /// This node keeps its VMs from starting with these volumes of that VM, or says why it cannot.
     Barred(Form<5>, MemberId, VmId, Vec<LaunchImage>, Option<Refusal>),
+    /// The guests of these VMs of this site, which may be the own one, have said so.
+    GuestNetworks(Form<5>, Fqdn, Vec<(VmId, GuestNetwork)>),
+    /// Adds a rule of subnets that names gateways or name servers.
+    AddRule(Form<5>, NetworkRule, RuleServers),
+    /// The steps of this run have run at this moment.
+    Steps(Form<5>, u64, Moment, Vec<StepOutcome>),
 }

@@ -1,15 +1,16 @@
 //! Golden bytes of what concerns a site as a whole.
 
-use landfall_proto::id::{MemberId, UnixMillis};
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::{
-    FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, Signs, SiteAnswer,
-    SiteRequest, StorageRoom,
+    ConnectionNews, ConnectionVerb, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest,
+    RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
-    Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, HistoryStep, Loss, Profile, Progress,
-    Protection, Proven, Rewind, RunOptions, RunStep, RunVm, SiteChange, SiteRun, VmPlan,
+    Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
+    HistoryStep, Loss, Moment, NetworkRule, Profile, Progress, Protection, Proven, Readdressing, Rewind, RuleServers,
+    RunOptions, RunStep, RunVm, SiteChange, SiteRun, StepFile, StepOutcome, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
@@ -71,6 +72,8 @@ fn disks() -> Vec<DiskSpec> {
 fn changes() -> Vec<SiteChange> {
     let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
     let dating = Dating { vm: vm(), epoch: epoch(3), add: vec![(point_name(), UnixMillis(32))], drop: vec![4] };
+    let rule = NetworkRule { peer: cap(), from: "10.1.0.0/16".parse().unwrap(), to: "10.9.0.0/16".parse().unwrap() };
+    let outcome = StepOutcome { name: "10-dns".into(), code: Some(2), millis: 40, output: "refused".into() };
     vec![
         SiteChange::Protect(Some(Protection { to: cap(), frequency: Frequency::FiveSeconds, recovery_points: 12 })),
         SiteChange::Exempt(vm()),
@@ -98,7 +101,16 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Stuck(Form, vm(), true),
         SiteChange::Bar(Form, MemberId::from_number(3), vm(), promotion_id(), volumes()),
         SiteChange::Barred(Form, MemberId::from_number(3), vm(), volumes(), Some(refusal())),
+        SiteChange::GuestNetworks(Form, cap(), guest_networks()),
+        SiteChange::AddRule(Form, rule, RuleServers { gateways: vec![[10, 9, 0, 1].into()], dns: vec![[9; 4].into()] }),
+        SiteChange::Steps(Form, 1, Moment::VmReady(vm()), vec![outcome]),
     ]
+}
+
+fn guest_networks() -> Vec<(VmId, GuestNetwork)> {
+    let fixed = Addresses { addresses: vec!["10.1.0.5/24".parse().unwrap()], ..Addresses::default() };
+    let adapters = vec![GuestAdapter { mac: "52:54:00:aa:bb:01".into(), fixed, leased: Addresses::default() }];
+    vec![(vm(), GuestNetwork { readdressing: Readdressing::NoExec, adapters })]
 }
 
 fn volumes() -> Vec<landfall_proto::model::LaunchImage> {
@@ -143,7 +155,7 @@ fn history_steps() -> [HistoryStep; 9] {
     ]
 }
 
-fn site_requests() -> [SiteRequest; 14] {
+fn site_requests() -> [SiteRequest; 15] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -159,6 +171,7 @@ fn site_requests() -> [SiteRequest; 14] {
         SiteRequest::Unexempt(Form, 9),
         SiteRequest::Provenances(Form, vec![provenance()]),
         SiteRequest::Stuck(Form, vec![vm()]),
+        SiteRequest::GuestNetworks(Form, guest_networks()),
     ]
 }
 
@@ -170,7 +183,7 @@ fn site_answers() -> [SiteAnswer; 2] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 15] {
+fn job_requests() -> [MemberRequest; 17] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -188,10 +201,12 @@ fn job_requests() -> [MemberRequest; 15] {
         MemberRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
         MemberRequest::RemovePoints(Form, vm(), vec![point_name()]),
         MemberRequest::Room(Form),
+        MemberRequest::Steps(Form),
+        MemberRequest::Connection(Form, vm(), ConnectionVerb::Open(80)),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 11] {
+fn job_answers() -> [MemberAnswer; 13] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -220,6 +235,8 @@ fn job_answers() -> [MemberAnswer; 11] {
         MemberAnswer::Branches(Form, vec![branch]),
         MemberAnswer::Freed(Form, 4096),
         MemberAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
+        MemberAnswer::Steps(Form, vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
+        MemberAnswer::Connection(Form, ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
     ]
 }
 
@@ -249,6 +266,13 @@ fn sites_and_their_runs() {
     check_all("site_answer", &site_answers());
     check_all("job_request", &job_requests());
     check_all("job_answer", &job_answers());
+    check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);
+    check_all(
+        "readdressing",
+        &[Readdressing::ByAgent, Readdressing::BySeed, Readdressing::NoExec, Readdressing::NoAgent],
+    );
+    use ConnectionVerb::{Close, Open, Receive, Send, Try};
+    check_all("connection_verb", &[Try(80), Open(80), Send(3, 9, vec![1]), Receive(3, 9), Close(3)]);
     check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill]);
     let before = [Waiting, Protecting, Writing, Prepared, Stopping, Stopped, Released];
     let after = [Starting, Booting, Booted, Finishing, Done, Failed, Cancelled, LeftOut];

@@ -32,6 +32,7 @@ mod run;
 mod session;
 mod setting;
 mod site;
+mod steps;
 mod suspect;
 mod table;
 mod ticket;

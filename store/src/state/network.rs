@@ -6,8 +6,8 @@
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{
-    Adapter, AdapterKind, AddressList, Addresses, Answer, Family, HOME_DEFINITION_MAX, HomeDefinition, NetworkChange,
-    NetworkRule, Outcome, Subnet, VmSpec,
+    Adapter, AdapterKind, AddressList, Addresses, Answer, Family, GuestNetwork, HOME_DEFINITION_MAX, HomeDefinition,
+    IpAddr, NetworkChange, NetworkRule, Outcome, RuleServers, Subnet, VmSpec, unusable,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -198,7 +198,56 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    pub(super) fn add_rule_with(&mut self, rule: &NetworkRule, servers: &RuleServers) -> Answer {
+        let (to, family) = (rule.to, rule.to.family());
+        let lists = [("gateway", &servers.gateways, limits::RULE_GATEWAYS), ("dns", &servers.dns, Addresses::DNS_MAX)];
+        for (field, values, most) in lists {
+            if values.len() > most {
+                return Err(Refusal::invalid(
+                    field,
+                    &format!("{} values", values.len()),
+                    &format!("give at most {most}"),
+                ));
+            }
+            if let Some(wrong) = values.iter().find(|value| Family::of(value) != family || unusable(value).is_some()) {
+                return Err(Refusal::invalid(
+                    field,
+                    &wrong.to_string(),
+                    &format!("give the {family} address of a host"),
+                ));
+            }
+        }
+        let is_link_local = |gateway: &IpAddr| matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        if let Some(wrong) = servers.gateways.iter().find(|gateway| !to.contains(gateway) && !is_link_local(gateway)) {
+            return Err(Refusal::invalid(
+                "gateway",
+                &wrong.to_string(),
+                &format!("give the address of a router in {to}"),
+            ));
+        }
+        self.add_network_rule(rule)?;
+        self.site.rule_servers.put((rule.peer.clone(), rule.from), servers.clone());
+        Ok(Outcome::Done)
+    }
+
+    /// Whether `site` may say what the guest of `vm` has. A VM's home takes that from nobody else.
+    pub fn speaks_for_guest(&self, site: &Fqdn, vm: VmId) -> bool {
+        match self.homes.contains(&vm) {
+            true => self.cap() == Some(site) && self.primaries.contains(&vm),
+            false => self.replicas.get(&vm).is_some_and(|replica| replica.primary == *site),
+        }
+    }
+
+    pub(super) fn learn_guest_networks(&mut self, site: &Fqdn, all: &[(VmId, GuestNetwork)]) {
+        for (vm, network) in all {
+            if self.speaks_for_guest(site, *vm) {
+                self.site.guest_networks.put(*vm, network.clone().bounded());
+            }
+        }
+    }
+
     fn remove_network_rule(&mut self, peer: &Fqdn, from: Subnet) -> Answer {
+        self.site.rule_servers.take(&(peer.clone(), from));
         if self.network_rules.take(&(peer.clone(), from)).is_none() {
             let remedy = "`landfall network map list` shows the rules; give FROM exactly as it is listed";
             return Err(Refusal::not_found("rule", &format!("{from} of {peer}")).field("from").remedy(remedy));

@@ -9,6 +9,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
+    StepOutcome,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -162,6 +163,7 @@ impl State {
                 own().count() > limits::SITE_RUNS / 4 || (!is_full && own().sum::<usize>() > limits::RUN_ROWS / 4);
             let goes = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
             let oldest = self.site.runs.iter().find(|(_, old)| goes(old)).map(|(number, _)| *number);
+            oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
             let Some(gone) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
             if self.level >= Level(5) {
                 self.retain_recovered(&gone);
@@ -305,6 +307,7 @@ impl State {
         }
         if let Some(run) = self.site.runs.edit(&number) {
             (run.cancelled, run.ended_at) = (true, None);
+            run.fault.take_if(|fault| fault.code == StepOutcome::FAILED);
         }
         Ok(())
     }
@@ -314,7 +317,7 @@ impl State {
         let Some(run) = self.site.runs.edit(&number) else { return };
         // A drill that only keeps its VMs running has its result.
         run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();
-        run.fault = why.cloned();
+        run.fault = why.cloned().or(run.fault.take().filter(|_| !run.cancelled));
         for row in &mut run.vms {
             let departure =
                 self.departures.get(&row.vm).filter(|departure| Some(departure.id) == row.progress.failover);

@@ -4,8 +4,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, KeptPoint, Outcome, PointName, Primary, PromotionId, Protection, Proven, SiteChange,
-    SiteRun, VmPlan,
+    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, Moment, Outcome, PointName, Primary, PromotionId, Protection,
+    Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,12 @@ pub struct SiteState {
     pub unexempt: Table<Fqdn, u32>,
     /// For each peer, the first rows of a large run that has not begun yet.
     pub(super) beginning: Table<Fqdn, SiteRun>,
+    /// What the guests of replicated VMs have said of their networks at home.
+    pub guest_networks: Table<VmId, GuestNetwork>,
+    /// The gateways and name servers that rules of subnets name.
+    pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
+    /// What has come of the steps of runs.
+    pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -97,6 +103,9 @@ pub(super) enum SiteRow {
     Beginning(Form<5>, Box<SiteRun>),
     Stuck(Form<5>, VmId),
     Bar(Form<5>, VmId, Box<VolumeBar>),
+    GuestNetwork(Form<5>, VmId, GuestNetwork),
+    RuleServers(Form<5>, (Fqdn, Subnet), RuleServers),
+    Steps(Form<5>, (u64, Moment), Vec<StepOutcome>),
 }
 
 impl SiteState {
@@ -132,6 +141,9 @@ impl SiteState {
             .chain(self.bars.iter().map(|(vm, bar)| SiteRow::Bar(Form, *vm, bar.clone().into())))
             .chain(self.unexempt.iter().map(|(peer, count)| SiteRow::Unexempt(Form, peer.clone(), *count)))
             .chain(self.beginning.values().map(|run| SiteRow::Beginning(Form, run.clone().into())))
+            .chain(self.guest_networks.iter().map(|(vm, one)| SiteRow::GuestNetwork(Form, *vm, one.clone())))
+            .chain(self.rule_servers.iter().map(|(rule, one)| SiteRow::RuleServers(Form, rule.clone(), one.clone())))
+            .chain(self.steps.iter().map(|(when, all)| SiteRow::Steps(Form, *when, all.clone())))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -157,6 +169,9 @@ impl SiteState {
             SiteRow::Bar(_, vm, bar) => self.bars.put(vm, *bar),
             SiteRow::Unexempt(_, peer, count) => self.unexempt.put(peer, count),
             SiteRow::Beginning(_, run) => self.beginning.put(run.peer.clone(), *run),
+            SiteRow::GuestNetwork(_, vm, network) => self.guest_networks.put(vm, network),
+            SiteRow::RuleServers(_, rule, servers) => self.rule_servers.put(rule, servers),
+            SiteRow::Steps(_, when, outcomes) => self.steps.put(when, outcomes),
         }
     }
 
@@ -191,6 +206,7 @@ impl SiteState {
         self.transient.take(&vm);
         self.stuck.take(&vm);
         self.bars.take(&vm);
+        self.guest_networks.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -258,6 +274,9 @@ impl State {
                 self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
                 self.site.unexempt.put(from.clone(), *count);
             }
+            SiteChange::GuestNetworks(_, site, all) => self.learn_guest_networks(site, all),
+            SiteChange::AddRule(_, rule, servers) => return self.add_rule_with(rule, servers),
+            SiteChange::Steps(_, run, moment, outcomes) => self.record_steps(*run, *moment, outcomes),
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)

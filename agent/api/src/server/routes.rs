@@ -64,6 +64,25 @@ impl Api {
         }
     }
 
+    /// Runs an operation that changes nothing, for as long as the caller listens.
+    async fn read<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
+    where
+        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+        T: Serialize + Send + 'static,
+    {
+        let (_listening, gone) = tokio::sync::oneshot::channel::<()>();
+        self.call(|agent| {
+            let work = operation(agent);
+            async {
+                tokio::select! {
+                    answer = work => answer,
+                    _ = gone => Err(Refusal::new(Class::Failed, "internal", "the caller has hung up")),
+                }
+            }
+        })
+        .await
+    }
+
     /// Opens an event stream.
     async fn feed<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
     where

@@ -78,6 +78,12 @@ macro_rules! for_agent {
         async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
             panic!("no route leads here")
         }
+        async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal> {
+            panic!("no route leads here")
+        }
+        async fn network_map_add(&self, _: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
+            panic!("no route leads here")
+        }
         fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
             Ok(self)
         }
@@ -169,7 +175,9 @@ answers! { fake, asked;
     StorageList => samples::storage_list();
     StorageRemoved => samples::storage_removed();
     NetworkStatus => samples::network_status();
-    Vec<NetworkMapRule> => vec![samples::network_rule()];
+    Vec<NetworkMapStatus> => vec![samples::network_rule().into()];
+    NetworkMapStatus => samples::network_rule().into();
+    ConnectionStatus => Self { uuid: samples::vm(), connection: 1, sent: 0, data: String::new(), has_ended: true };
     NetworkMapRule => samples::network_rule();
     DoctorReport => samples::doctor_report();
     Stream<Event> => match asked["follow"] == true {

@@ -13,6 +13,7 @@ pub mod broker;
 pub mod ca;
 pub mod cap_address;
 pub mod cluster;
+pub mod connection;
 pub mod disabled;
 pub mod doctor;
 pub mod event;

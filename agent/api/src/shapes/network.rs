@@ -52,6 +52,47 @@ pub struct NetworkMapAdd {
     pub to: Subnet,
 }
 
+/// `network map add`, with what the rule names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NetworkMapCreate {
+    /// The peer's CAP; the only peer where there is one.
+    #[serde(default)]
+    pub peer: Option<Fqdn>,
+    /// The subnet at the peer.
+    pub from: Subnet,
+    /// The subnet here, of the same length.
+    pub to: Subnet,
+    /// Gateways in place of the guests' own, each for the guests in its subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// Name servers in place of the guests' own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns: Vec<IpAddr>,
+}
+
+/// A rule, with what it names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NetworkMapStatus {
+    /// The rule.
+    #[serde(flatten)]
+    pub rule: NetworkMapRule,
+    /// Gateways in place of the guests' own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// Name servers in place of the guests' own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns: Vec<IpAddr>,
+}
+
+impl From<NetworkMapRule> for NetworkMapStatus {
+    fn from(rule: NetworkMapRule) -> Self {
+        Self { rule, gateways: Vec::new(), dns: Vec::new() }
+    }
+}
+
 /// `network map remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

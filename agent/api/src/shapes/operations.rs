@@ -35,7 +35,8 @@ macro_rules! declare {
         ///
         /// Any agent takes any of these, and finds the owner or the holder itself. A refusal means that nothing was changed,
         /// with one exception that says so: [`super::wait::timed_out`]. The server runs each call to its end even when the
-        /// caller hangs up, so an implementation need not be safe to drop half-way; the two streams are dropped at any time.
+        /// caller hangs up, so an implementation need not be safe to drop half-way; the two streams and
+        /// [`SiteOperations::point_files`] are dropped at any time.
         #[async_trait]
         #[allow(unused_variables, reason = "a default does not read its arguments")]
         pub trait Operations: Send + Sync + 'static {
@@ -43,6 +44,10 @@ macro_rules! declare {
 
             /// The authorization table, by primary.
             async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal>;
+            /// The rules of subnets, without what they name.
+            async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal>;
+            /// Adds a rule that names nothing else.
+            async fn network_map_add(&self, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal>;
             /// What it can do for the whole site.
             fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
                 Err(not_supported())

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::adoption::{SiteAdopt, SiteAdopted};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
+use super::connection::{ConnectionRequest, ConnectionStatus};
 use super::failure::ErrorBody;
 use super::next::Need;
 use super::operations::not_supported;
@@ -265,7 +266,7 @@ pub struct GuestFiles {
     pub point: u64,
     /// The node that has read it.
     pub node: NodeName,
-    /// The listing, as `ls -l` writes it.
+    /// The listing, as `ls -l` writes it; for a copy, what to know of it.
     pub lines: Vec<String>,
     /// How many more lines there are.
     pub left_out: u64,

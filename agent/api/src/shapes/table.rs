@@ -1,8 +1,9 @@
 //! Every operation of the local API, declared once. The traits, the router, docs/openapi.json and the fake of the tests are
 //! made of these rows.
 //!
-//! A row has the method, the path and the command that sends it. `call` answers once, `feed` with a stream. The word before
-//! an argument says where it comes from (`server::ask::Asked`). A row with a body came after its trait was released.
+//! A row has the method, the path and the command that sends it. `call` answers once, `feed` with a stream, and `read` once unless the
+//! caller hangs up. The word before an argument says where it comes from (`server::ask::Asked`).
+//! A row with a body came after its trait was released.
 
 /// Every name that a row uses.
 pub(crate) mod names {
@@ -12,9 +13,9 @@ pub(crate) mod names {
 
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
     pub(crate) use crate::shapes::{
-        adoption::*, authorization::*, branch::*, broker::*, ca::*, cluster::*, disabled::*, doctor::*, event::*,
-        failover::*, network::*, node::*, notice::*, peer::*, point::*, run::*, seed::*, settings::*, site::*,
-        storage::*, token::*, vm::*, vm_set::*,
+        adoption::*, authorization::*, branch::*, broker::*, ca::*, cluster::*, connection::*, disabled::*, doctor::*,
+        event::*, failover::*, network::*, node::*, notice::*, peer::*, point::*, run::*, seed::*, settings::*,
+        site::*, storage::*, token::*, vm::*, vm_set::*,
     };
 }
 
@@ -195,10 +196,18 @@ macro_rules! operations {
         call storage_remove(path vm: VmSelector) -> Result<StorageRemoved, Refusal>;
         /// Which subnet here stands for which of a peer's, by peer.
         GET "/v1/network/map" => "network map list"
-        call network_map_list() -> Result<Vec<NetworkMapRule>, Refusal>;
+        call network_map_status() -> Result<Vec<NetworkMapStatus>, Refusal> {
+            Ok(self.network_map_list().await?.into_iter().map(Into::into).collect())
+        }
         /// Adds such a rule.
         POST "/v1/network/map" => "network map add"
-        call network_map_add(body request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal>;
+        call network_map_create(body request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
+            let NetworkMapCreate { peer, from, to, gateways, dns } = request;
+            if !gateways.is_empty() || !dns.is_empty() {
+                return Err(not_supported());
+            }
+            self.network_map_add(NetworkMapAdd { peer, from, to }).await.map(Into::into)
+        }
         /// Removes one.
         POST "/v1/network/map/remove" => "network map remove"
         call network_map_remove(body request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal>;
@@ -264,6 +273,10 @@ macro_rules! site_operations {
         /// Whether the guest of a VM's test failover answers.
         GET "/v1/vms/{vm}/guest" => "failover test --wait"
         call vm_guest(path vm: VmSelector) -> Result<GuestStatus, Refusal>;
+        /// Opens, uses or closes a TCP connection to a VM's copy in a drill.
+        POST "/v1/vms/{vm}/connections" => "site connect"
+        call vm_connection(path vm: VmSelector, body request: ConnectionRequest)
+            -> Result<ConnectionStatus, Refusal> { Err(not_supported()) }
         /// The last picture of a VM's screen from a run.
         GET "/v1/vms/{vm}/screenshot"
         call vm_screenshot(path vm: VmSelector) -> Result<Screenshot, Refusal>;
@@ -272,7 +285,7 @@ macro_rules! site_operations {
         call vm_history(path vm: VmSelector) -> Result<Vec<HistorySample>, Refusal>;
         /// Lists or copies a file of a guest out of a recovery point.
         POST "/v1/vms/{vm}/points/files" => "point files"
-        call point_files(path vm: VmSelector, body request: PointFiles) -> Result<GuestFiles, Refusal>;
+        read point_files(path vm: VmSelector, body request: PointFiles) -> Result<GuestFiles, Refusal>;
         /// Writes the disks of a branch as raw images.
         POST "/v1/vms/{vm}/branches/export" => "point export --branch"
         call branch_export(path vm: VmSelector, body request: BranchExport)

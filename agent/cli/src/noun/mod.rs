@@ -21,6 +21,7 @@ pub(super) mod seed;
 pub(super) mod settings;
 pub(super) mod site;
 mod site_adopt;
+mod site_connect;
 mod site_run;
 mod site_text;
 pub(super) mod status;

@@ -15,7 +15,7 @@ use crate::summary::Summary;
 use crate::table::{Facts, Table, ToText, joined, word};
 use landfall_api::client::route;
 use landfall_api::shapes::network::{
-    FamilyPreview, NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkMapRule, NetworkSet, NetworkStatus,
+    FamilyPreview, NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapStatus, NetworkSet, NetworkStatus,
 };
 use landfall_api::shapes::vm::VmSelector;
 
@@ -80,6 +80,13 @@ pub(crate) enum MapVerb {
         from: Subnet,
         /// The subnet of this cluster, with the same prefix length. Example: 10.9.0.0/16
         to: Subnet,
+        /// A gateway for the guests in whose subnet it is. Repeat the option for more subnets. Default: each guest's own,
+        /// with the same host bits. Example: --gateway 10.9.0.1
+        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        gateway: Vec<IpAddr>,
+        /// A name server for the guests; at most three. Default: each guest's own. Example: --dns 10.9.0.53
+        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        dns: Vec<IpAddr>,
         /// The peer's name or CAP. Default: the only peer. Example: --peer Home
         #[arg(long, value_name = "CAP")]
         peer: Option<PeerName>,
@@ -162,9 +169,9 @@ async fn cap_of(peer: Option<PeerName>, session: &Session<'_>) -> Result<Option<
 
 async fn map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), Ended> {
     let (answer, done) = match verb {
-        MapVerb::List => return session.read::<Vec<NetworkMapRule>>("/v1/network/map").await,
-        MapVerb::Add { from, to, peer } => {
-            let request = NetworkMapAdd { peer: cap_of(peer, session).await?, from, to };
+        MapVerb::List => return session.read::<Vec<NetworkMapStatus>>("/v1/network/map").await,
+        MapVerb::Add { from, to, gateway, dns, peer } => {
+            let request = NetworkMapCreate { peer: cap_of(peer, session).await?, from, to, gateways: gateway, dns };
             (session.ask(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?, "become")
         }
         MapVerb::Remove { from, peer } => {
@@ -175,22 +182,28 @@ async fn map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), Ended> {
             )
         }
     };
-    session.report(&answer, |NetworkRule { peer, from, to }| {
+    session.report(&answer, |NetworkMapStatus { rule: NetworkRule { peer, from, to }, .. }| {
         Summary::of(format!("In a failover from {peer}, addresses in {from} {done} addresses in {to}."))
     })
 }
 
-impl ToText for NetworkRule {
+impl ToText for NetworkMapStatus {
     fn text(&self, style: &Style) -> String {
         vec![self.clone()].text(style)
     }
 }
 
-impl ToText for Vec<NetworkRule> {
+impl ToText for Vec<NetworkMapStatus> {
     fn text(&self, style: &Style) -> String {
-        let mut table = Table::new(["PEER", "SUBNET THERE", "SUBNET HERE"]);
-        for rule in self {
-            table.row([rule.peer.to_string(), rule.from.to_string(), rule.to.to_string()]);
+        let mut table = Table::new(["PEER", "SUBNET THERE", "SUBNET HERE", "GATEWAYS", "DNS"]);
+        for NetworkMapStatus { rule, gateways, dns } in self {
+            table.row([
+                rule.peer.to_string(),
+                rule.from.to_string(),
+                rule.to.to_string(),
+                joined(gateways),
+                joined(dns),
+            ]);
         }
         table.text(style)
     }

@@ -11,7 +11,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, path};
-use super::{site_adopt, site_text, vm};
+use super::{site_adopt, site_connect, site_text, vm};
 use crate::amount::{HOUR, Waiting};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -77,6 +77,9 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// Offers a TCP port of a VM's copy in a drill on this host's loopback, to your user alone, until Ctrl-C. Run it on
+    /// any host of the site. Example: landfall site connect web 80
+    Connect(site_connect::Connect),
     /// Shows what is protected, whether this site could take over, and how far a run is.
     Status {
         /// A run by its number, or `last`. Default: the whole site.
@@ -194,6 +197,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Drill { points, keep, common, .. } => {
             (RunRequest { keep, ..of(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
         }
+        Verb::Connect(asked) => return site_connect::run(asked, session).await,
         Verb::Protect(asked) => return protect(asked, session).await,
         Verb::Status { run: None } => return session.read::<SiteOverview>("/v1/site").await,
         Verb::Status { run: Some(run) } => return session.read::<RunStatus>(&path(run, "")).await,

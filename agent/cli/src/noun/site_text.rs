@@ -228,6 +228,7 @@ impl ToText for GuestFiles {
             self.node,
             bytes(size)
         ))
+        .and(&self.lines)
         .text(style)
     }
 }

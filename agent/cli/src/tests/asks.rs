@@ -30,7 +30,7 @@ fn reads() -> Vec<Ask> {
         ("vm locate web", "vm_locate", json!("web"), shape(samples::location())),
         ("failover status web", "failover_status", json!("web"), shape(samples::failover_status())),
         ("network show web", "network_show", json!("web"), shape(samples::network_status())),
-        ("network map list", "network_map_list", none(), json!([shape(samples::network_rule())])),
+        ("network map list", "network_map_status", none(), json!([shape(samples::network_rule())])),
         ("point list web", "point_list", json!("web"), json!([shape(samples::point())])),
         ("storage list", "storage_list", none(), shape(samples::storage_list())),
     ]
@@ -259,7 +259,7 @@ fn networks() -> Vec<Ask> {
         ),
         ("network clear web --adapter eth0", "network_clear", clear(json!([])), status.clone()),
         ("network clear web --adapter eth0 --ipv6", "network_clear", clear(json!(["ipv6"])), status),
-        ("network map add 10.1.0.0/16 10.9.0.0/16", "network_map_add", add, rule.clone()),
+        ("network map add 10.1.0.0/16 10.9.0.0/16", "network_map_create", add, rule.clone()),
         ("network map remove 10.1.0.0/16 --peer p.contoso.com", "network_map_remove", remove, rule),
     ]
 }

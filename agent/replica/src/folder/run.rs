@@ -329,7 +329,7 @@ impl RunFolder {
         durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
     }
 
-    /// Where the ports are recorded by which a test's adapters reach the test network.
+    /// Where version 0.2 recorded the ports by which a test's adapters reach the test network.
     pub fn switch_ports(&self) -> PathBuf {
         self.folder.join("switch")
     }

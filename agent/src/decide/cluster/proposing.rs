@@ -57,9 +57,11 @@ pub fn speaker(command: &Command) -> Speaker {
         Command::Reshape(vm) => Speaker::Sender(vm.id),
         Command::RecordFormats { vm, .. } => Speaker::Sender(*vm),
         Command::Site(_, change) => match **change {
-            SiteChange::Advance { .. } | SiteChange::GoBack(..) | SiteChange::Release(_) | SiteChange::End(_) => {
-                Speaker::Owner
-            }
+            SiteChange::Advance { .. }
+            | SiteChange::GoBack(..)
+            | SiteChange::Release(_)
+            | SiteChange::End(_)
+            | SiteChange::Steps(..) => Speaker::Owner,
             SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => Speaker::Sender(vm),
             SiteChange::Arrived { vm, .. } | SiteChange::ExcludedAgain(_, vm, ..) | SiteChange::Bar(_, _, vm, ..) => {
                 Speaker::Receiver(vm)

@@ -6,7 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::model::{Adapter, AdapterKind, Addresses, Family, HostAddress, IpAddr, Replica, Subnet};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::{
+    Adapter, AdapterKind, Addresses, Family, HostAddress, IpAddr, Readdressing, Replica, RuleServers, Subnet, VmSpec,
+};
 use landfall_store::State;
 
 /// A rule: (subnet at the primary, subnet here), of one length.
@@ -169,9 +172,76 @@ fn longest(rules: &[Rule], covers: impl Fn(&Subnet) -> bool) -> Option<Rule> {
 
 /// The adapters of a replica as its failover brings them up.
 pub fn planned(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
-    let vm = replica.vm.id;
-    let home = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
-    plan(&replica.vm.adapters, &state.addresses_of(vm).collect(), &state.rules_for(&replica.primary), home)
+    planned_for(state, &replica.vm, &replica.primary)
+}
+
+fn planned_for(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
+    let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
+    let rules = state.rules_for(peer);
+    let mut plans = plan(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
+    let said = state.site.guest_networks.get(&vm.id).filter(|_| !state.homes.contains(&vm.id));
+    for plan in plans.iter_mut().filter(|plan| plan.adapter.kind == AdapterKind::Synthetic) {
+        for (family, planned) in &mut plan.families {
+            // What the guest has said counts only through a rule: without one, it is left alone.
+            let fixed = said.and_then(|said| said.adapter(&plan.adapter.mac)).map(|said| said.fixed.of(*family));
+            if let Some(by_rule) =
+                fixed.filter(|_| planned.origin == Origin::Unknown).and_then(|fixed| translated(&fixed, &rules))
+            {
+                *planned = by_rule;
+            }
+            if let Origin::Rule((from, _)) = planned.origin
+                && let Some(servers) = state.site.rule_servers.get(&(peer.clone(), from))
+            {
+                name_servers(&mut planned.addresses, servers);
+            }
+        }
+    }
+    plans
+}
+
+fn name_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleServers) {
+    let fits = |gateway: &IpAddr| Addresses { gateways: vec![*gateway], ..addresses.clone() }.check().is_ok();
+    let reached: Vec<IpAddr> = gateways.iter().copied().filter(fits).take(Addresses::GATEWAYS_MAX).collect();
+    for (own, named) in [(&mut addresses.gateways, &reached), (&mut addresses.dns, dns)] {
+        if !named.is_empty() {
+            own.clone_from(named);
+        }
+    }
+}
+
+/// The addresses of `vm` that this site has chosen: by a setting, as its home, or within the subnet of a rule. No other
+/// site and no guest can put another one among them.
+pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
+    let rules = state.rules_for(peer);
+    let is_ours = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
+    let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
+    let mut chosen = Vec::new();
+    for plan in state.replicated(vm).map(|spec| planned_for(state, spec, peer)).unwrap_or_default() {
+        for (family, Planned { origin, addresses }) in plan.families {
+            let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
+            // A guest that comes home has what its disk says.
+            let own = at_home.and_then(|said| said.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
+            let all = own.map_or(addresses, |own| own.fixed.of(family)).addresses;
+            chosen.extend(all.iter().filter(|address| is_set || is_ours(address)).map(HostAddress::ip));
+        }
+    }
+    chosen
+}
+
+/// Why the guest of `replica` would not get the addresses that are planned for it, and what helps.
+pub fn cannot_readdress(state: &State, replica: &Replica) -> Option<(&'static str, &'static str)> {
+    let said = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id))?;
+    let why = match said.readdressing {
+        Readdressing::ByAgent | Readdressing::BySeed => return None,
+        Readdressing::NoAgent => {
+            ("no guest agent answers", "install qemu-guest-agent in the guest, and give the VM a channel for it")
+        }
+        Readdressing::NoExec => (
+            "its guest agent refuses guest-exec",
+            "allow guest-exec and guest-exec-status in the guest (RHEL: /etc/sysconfig/qemu-ga), and restart its agent",
+        ),
+    };
+    planned(state, replica).iter().any(AdapterPlan::changes).then_some(why)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub mod readiness;
 pub mod report;
 pub mod run;
 pub mod run_view;
+pub mod steps;
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};
@@ -17,6 +18,7 @@ use landfall_proto::model::{Goal, Replica, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use crate::decide::failover::network::cannot_readdress;
 use crate::decide::site::run_view::{NOTHING_PROVEN, noun, state_of, vms};
 
 /// The level that knows sites as a whole.
@@ -210,6 +212,12 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
             format!("{primary} has ended its replication at {}; the replica stays for its kept points", Utc(*at));
         let remedy = format!("if that was meant, end it here, too: `landfall vm disable {vm}`");
         found.push(warning("replication_ended", &spec.name, message, remedy));
+    }
+    for replica in state.replicas.values() {
+        found.extend(cannot_readdress(state, replica).map(|(why, remedy)| {
+            let message = format!("it has failover addresses, but {why}: only cloud-init could set them");
+            warning("addresses_out_of_reach", &replica.vm.name, message, remedy.to_owned())
+        }));
     }
     site.peers.iter().for_each(|peer| found.extend(of_peer(state, peer, now)));
     found

@@ -7,7 +7,7 @@ use data_encoding::BASE64;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::VmId;
-use landfall_proto::model::Goal;
+use landfall_proto::model::{Goal, Moment, StepOutcome};
 
 use super::run_view::{exact, noun};
 
@@ -15,7 +15,7 @@ const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;mar
 table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:top;padding:.3em .8em .3em 0;\
 border-bottom:1px solid #ccc;overflow-wrap:anywhere}th{white-space:nowrap;width:1%}h2,h3{break-after:avoid}\
 section,tr,footer{break-inside:avoid}img{display:block;max-width:100%;max-height:20em;margin-top:.6em;border:1px solid #888}\
-.verdict{font-size:1.2em;padding:.5em .8em;border:2px solid}.good{color:#17602b}.bad{color:#a3140c}\
+pre{white-space:pre-wrap;overflow-wrap:anywhere}.verdict{font-size:1.2em;padding:.5em .8em;border:2px solid}.good{color:#17602b}.bad{color:#a3140c}\
 footer p{margin-top:3.5em;border-top:1px solid}@media print{body{margin:0;max-width:none;font-size:10.5pt}}";
 
 /// All that a report says.
@@ -27,6 +27,8 @@ pub struct Report<'a> {
     pub target_seconds: Option<u64>,
     /// A PNG file of each VM that has one.
     pub screenshots: &'a BTreeMap<VmId, Vec<u8>>,
+    /// What has come of the operator's steps.
+    pub steps: &'a [(Moment, &'a [StepOutcome])],
     /// What `doctor` found after the run: names and messages.
     pub findings: &'a [(String, String)],
     /// What it found after the run before.
@@ -78,6 +80,7 @@ impl Report<'_> {
             format!("<h2>Results</h2>\n<table>\n<tr><th>Order<th style=\"width:30%\">VM<th style=\"width:69%\">Result\n{}</table>\n", rows.collect::<String>()),
             list("Left out", left_out.chain(run.unprotected.iter().map(|name| format!("{name}: has no replica")))),
             format!("<h2>Each VM</h2>\n{}", taking_part.iter().map(|vm| self.of_vm(vm)).collect::<String>()),
+            self.of_steps(),
             list("Open findings", self.findings.iter().map(finding)),
             list("Closed since the last report", closed.map(finding)),
             list("Not tested", self.untested()),
@@ -164,13 +167,34 @@ impl Report<'_> {
         format!("<section>\n<h3>{name}</h3>\n{table}{picture}\n</section>\n")
     }
 
+    fn of_steps(&self) -> String {
+        let names: BTreeMap<VmId, &str> = self.run.vms.iter().map(|vm| (vm.uuid, vm.name.as_str())).collect();
+        let of = |moment: Moment, step: &StepOutcome| {
+            let vm = if let Moment::VmReady(vm) = moment { names.get(&vm).copied() } else { None };
+            let (class, code) = match step.code {
+                Some(code) => (if code == 0 { "good" } else { "bad" }, format!("exit code {code}")),
+                None => ("bad", "no exit code".to_owned()),
+            };
+            let title = text(format!("{} at {} {}", step.name, moment.word(), vm.unwrap_or_default()));
+            let (took, output) = (exact(step.millis.div_ceil(1000)), text(step.output.trim()));
+            format!("<p><b>{title}</b>: <span class=\"{class}\">{code}</span> after {took}</p>\n<pre>{output}</pre>\n")
+        };
+        let all = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| of(*moment, step)));
+        let all: String = all.collect();
+        if all.is_empty() { all } else { format!("<h2>Steps</h2>\n{all}") }
+    }
+
     fn untested(&self) -> Vec<String> {
         let of_drill = [
             "The real networks: routers, firewalls, names and the users' way to the VMs.",
             "Devices of the hosts, and disks that are excluded from replication.",
             "The way back to the VMs' own site.",
         ];
-        let mut untested = vec!["Whether the applications work: only a port or the guest agent was asked.".to_owned()];
+        let applications = match self.steps.is_empty() {
+            true => "Whether the applications work: only a port or the guest agent was asked.",
+            false => "Whether the applications work, beyond what the steps check.",
+        };
+        let mut untested = vec![applications.to_owned()];
         untested.extend(of_drill.iter().filter(|_| self.run.goal == Goal::Drill).map(ToString::to_string));
         untested
             .extend(self.named(RunResult::Unproven).map(|names| format!("Whether these VMs have booted: {names}.")));

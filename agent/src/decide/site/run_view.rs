@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -64,7 +64,11 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
     let mut status = RunStatus {
         id,
         goal: run.goal,
-        state: id.map_or(RunState::Planned, |_| state_of(run)),
+        state: match id {
+            None => RunState::Planned,
+            Some(id) if run.ended_at.is_none() && state.site.awaits_steps(id) => RunState::Running,
+            Some(_) => state_of(run),
+        },
         from,
         to,
         by: run.by.clone(),
@@ -99,7 +103,8 @@ fn recovery_seconds(run: &SiteRun) -> Option<u64> {
     rows().all(|row| row.step >= RunStep::Booted).then(|| seconds(first, last))
 }
 
-fn result(progress: &Progress) -> RunResult {
+/// What a run has found of a VM.
+pub fn result(progress: &Progress) -> RunResult {
     match progress.step {
         RunStep::LeftOut if progress.stays_off => RunResult::Off,
         RunStep::LeftOut => RunResult::LeftOut,
@@ -184,7 +189,9 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
     let report = format!("`landfall site report {} > {what}.html`", status.id.unwrap_or_default());
     let is_here = |row: &RunVm| row.progress.failover.is_some() && row.progress.point.is_none();
     let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(is_here);
-    match (status.state, run.goal, &run.fault) {
+    // Such a fault stops nothing, unless the run was given up for it.
+    let of_step = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
+    let said = match (status.state, run.goal, run.fault.as_ref().filter(|_| of_step.is_none())) {
         (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
         (RunState::Planned, ..) => format!("{all} would start at {to}."),
         (RunState::Running, ..) if run.cancelled => format!("The {what} is being taken back."),
@@ -204,5 +211,6 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
         _ if stays => format!("{good} of {all} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{good} of {all} moved to {to} without a fault."),
         _ => format!("{all} moved to {to}, protected by {}.", status.from),
-    }
+    };
+    of_step.map(|fault| format!("A step has failed ({}). ", fault.message)).unwrap_or_default() + &said
 }

@@ -1,18 +1,21 @@
 //! `network`: failover addresses and rules of subnets, and what they would come to.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica};
+use landfall_proto::level::Form;
+use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica, RuleServers, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::failover::network::{Origin, Planned, plan, planned};
+use crate::decide::failover::network::{Origin, Planned, cannot_readdress, plan, planned};
+use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::Node;
+use crate::node::levels::known_everywhere;
 use crate::vms::status::census::resolve;
 use landfall_api::events::Happening;
 use landfall_api::shapes::network::{
-    AdapterNetwork, AddressSource, FamilyPreview, NetworkClear, NetworkMapAdd, NetworkMapRemove, NetworkMapRule,
-    NetworkSet, NetworkStatus,
+    AdapterNetwork, AddressSource, FamilyPreview, NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapRule,
+    NetworkMapStatus, NetworkSet, NetworkStatus,
 };
 use landfall_api::shapes::vm::VmSelector;
 use landfall_vm::service::VmRole;
@@ -97,12 +100,18 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
         home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
     }
-    let plans = plan(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home);
+    let plans = match state.replicas.get(&vm) {
+        Some(replica) => planned(state, replica),
+        None => plan(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home),
+    };
+    let said = state.site.guest_networks.get(&vm);
     let rows = plans.iter().zip(&spec.adapters).map(|(plan, now)| {
         let set = state.failover_addresses.get(&(vm, now.name.clone())).cloned().unwrap_or_default();
         let [ipv4, ipv6] = plan.families.each_ref().map(|(_, planned)| preview(planned, role, &peer));
         let (adapter, mac) = (now.name.clone(), now.mac.clone());
-        AdapterNetwork { adapter, kind: now.kind, mac, now: now.network.clone(), set, ipv4, ipv6 }
+        let said = said.and_then(|said| said.adapter(&mac)).filter(|_| now.network.is_empty());
+        let has = said.map_or(&now.network, |said| &said.fixed).clone();
+        AdapterNetwork { adapter, kind: now.kind, mac, now: has, set, ipv4, ipv6 }
     });
     let gone = state.addresses_of(vm).filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
     let gone = gone.map(|(name, _)| {
@@ -139,7 +148,7 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
             (AddressSource::Unknown, message)
         }
         Origin::Unknown => {
-            let message = "the addresses at the primary are not known: the guest keeps its own, or requests some";
+            let message = "the addresses at the primary are not known, or no rule covers them: the guest keeps its own, or requests some";
             (AddressSource::Unknown, message.to_owned())
         }
     };
@@ -170,6 +179,9 @@ pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec
             ));
         }
     }
+    warnings.extend(
+        cannot_readdress(state, replica).map(|(why, _)| format!("{why}: only cloud-init can set its addresses")),
+    );
     (steps, warnings)
 }
 
@@ -196,9 +208,20 @@ pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
     rules.map(|((peer, from), to)| NetworkRule { peer: peer.clone(), from: *from, to: *to }).collect()
 }
 
+/// The same with what each names.
+pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
+    let state = node.state();
+    let with_servers = |rule: NetworkRule| {
+        let named = state.site.rule_servers.get(&(rule.peer.clone(), rule.from));
+        let RuleServers { gateways, dns } = named.cloned().unwrap_or_default();
+        NetworkMapStatus { rule, gateways, dns }
+    };
+    map_list(node).into_iter().map(with_servers).collect()
+}
+
 /// Adds a rule.
-pub async fn map_add(node: &Node, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
-    let NetworkMapAdd { peer, from, to } = request;
+pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
+    let NetworkMapCreate { peer, from, to, gateways, dns } = request;
     let state = node.state();
     let peer = match (peer, state.peers.keys().collect::<Vec<_>>().as_slice()) {
         (Some(peer), _) => peer,
@@ -211,10 +234,17 @@ pub async fn map_add(node: &Node, request: NetworkMapAdd) -> Result<NetworkMapRu
         }
     };
     let rule = NetworkRule { peer, from, to };
-    node.proposer.commit(Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))).await?;
+    let servers = RuleServers { gateways: gateways.clone(), dns: dns.clone() };
+    let command = if servers == RuleServers::default() {
+        Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
+    } else {
+        known_everywhere(node, "a rule with --gateway or --dns", HISTORY_SINCE)?;
+        Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
+    };
+    node.proposer.commit(command).await?;
     let message = format!("a rule maps {from} of {} to {to}", rule.peer);
     node.events.record(Happening::info("network_changed", message).node(&node.name));
-    Ok(rule)
+    Ok(NetworkMapStatus { rule, gateways, dns })
 }
 
 /// Removes a rule.

@@ -8,11 +8,12 @@ use landfall_proto::{Class, Refusal};
 
 use super::following::Following;
 use super::link::Link;
-use super::serve::{listen, serve};
+use super::serve::{listen, serve_with};
 use crate::config::{NodeConfig, NodeFile, VmServiceKind};
 use crate::directory::{self, Directory, Ficlone, Launcher, SCAN_EVERY, service_socket};
 use crate::libvirt::{self, Libvirt};
 use crate::service::VmService;
+use crate::steps::Steps;
 
 /// Serves the node's VMs until `stop`: over the socket in the VM path, and attached to the node's agent whenever that is
 /// there.
@@ -110,11 +111,12 @@ async fn attached(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let listener = listen(&service_socket(path))?;
+    let steps = file.as_deref().and_then(Steps::of);
     let agent = Arc::new(Following::new(config, file));
     let link = Link::new(service.clone(), agent.clone());
     tracing::info!(node = %config.node, path = %path.display(), "VM service runs");
     tokio::select! {
-        served = serve(service, listener, std::future::pending()) => return served,
+        served = serve_with(service, steps, listener, std::future::pending()) => return served,
         () = link.run() => {}
         () = stop => {}
         () = displaced => {

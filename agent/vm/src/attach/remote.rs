@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::Method;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
 use landfall_proto::{Class, Refusal};
 
 use super::http::Socket;
@@ -16,7 +16,8 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
     VmService,
 };
-use crate::site::{Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
+use crate::site::{Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
+use crate::steps::StepCall;
 
 /// How long answers from memory may take.
 const LOOK_WAIT: Duration = Duration::from_secs(2);
@@ -28,6 +29,8 @@ const RUN_WAIT: Duration = Duration::from_secs(30);
 /// How long a freeze may take: it first syncs what the VM has written.
 const FREEZE_WAIT: Duration = Duration::from_secs(60);
 
+/// How long a guest may take to run a program, with the questions before and after it.
+const GUEST_WAIT: Duration = Duration::from_secs(120);
 /// How long it may take to copy a file out of a guest.
 const FILES_WAIT: Duration = Duration::from_secs(6 * 3600);
 
@@ -209,6 +212,24 @@ impl VmService for Remote {
             Err(refusal) if is_older(&refusal) => Ok(Guest::default()),
             answer => answer,
         }
+    }
+
+    async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
+        match self.socket.call(Method::GET, &vm_route(wire::NETWORK, vm), NOTHING, GUEST_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(None),
+            answer => answer,
+        }
+    }
+
+    async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
+        match self.socket.call(Method::POST, &vm_route(wire::NETWORK, vm), NOTHING, GUEST_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(Addressed::Unplanned),
+            answer => answer,
+        }
+    }
+
+    async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
+        self.socket.call(Method::POST, wire::STEP, Some(call), call.limit + RUN_WAIT).await.map_err(explained)
     }
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {

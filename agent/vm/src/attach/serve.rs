@@ -30,6 +30,7 @@ use super::wire::{
 };
 use crate::instant::{Abilities, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
+use crate::steps::Steps;
 
 /// The most connections at a time: an agent, a demo and a few curious people. More wait.
 const CONNECTIONS_MAX: usize = 64;
@@ -63,12 +64,30 @@ pub async fn serve(
     listener: UnixListener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
+    serve_with(service, None, listener, stop).await
+}
+
+/// The same, and runs the node's `steps`.
+pub(super) async fn serve_with(
+    service: Arc<dyn VmService>,
+    steps: Option<Steps>,
+    listener: UnixListener,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), Refusal> {
+    let run_step = async move |State(service): Service, bytes: Bytes| {
+        Answer(match (body(&bytes), steps) {
+            (Ok(call), Some(steps)) => Ok(steps.run(&call).await),
+            (Ok(call), None) => service.run_step(&call).await,
+            (Err(refusal), _) => Err(refusal),
+        })
+    };
+    let router = router().route(wire::STEP, post(run_step)).layer(DefaultBodyLimit::max(wire::BODY_MAX));
     let gate = Gate { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
-    let served = axum::serve(gate, router(service)).with_graceful_shutdown(stop).await;
+    let served = axum::serve(gate, router.with_state(service)).with_graceful_shutdown(stop).await;
     served.map_err(|error| Refusal::new(Class::Failed, "cannot_listen", format!("the VM service's socket: {error}")))
 }
 
-fn router(service: Arc<dyn VmService>) -> Router {
+fn router() -> Router<Arc<dyn VmService>> {
     Router::new()
         .route(wire::PROBE, post(probe))
         .route(wire::VMS, get(list).put(register))
@@ -90,6 +109,7 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::OBSTACLES, get(obstacles))
         .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
         .route(wire::GUEST, post(guest))
+        .route(wire::NETWORK, get(guest_network).post(give_addresses))
         .route(wire::RESERVATION, put(reserve_images))
         .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
         .route(wire::BARS, get(async |State(service): Service| Answer(service.bars().await)))
@@ -100,8 +120,6 @@ fn router(service: Arc<dyn VmService>) -> Router {
         .route(wire::SETTINGS, put(apply_settings))
         .route(wire::STORAGE, get(storage))
         .fallback(|| async { Answer::<()>(Err(Refusal::not_found("route", "of this path"))) })
-        .layer(DefaultBodyLimit::max(wire::BODY_MAX))
-        .with_state(service)
 }
 
 /// A result as JSON; a refusal's class is the status.
@@ -244,6 +262,14 @@ async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Ans
 
 async fn guest(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
     Answer(async { service.guest(vm.parse()?, &body(&bytes)?).await }.await)
+}
+
+async fn guest_network(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
+    Answer(async { service.guest_network(vm.parse()?).await }.await)
+}
+
+async fn give_addresses(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
+    Answer(async { service.give_addresses(vm.parse()?).await }.await)
 }
 
 async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {

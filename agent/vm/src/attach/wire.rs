@@ -60,6 +60,10 @@ pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
 pub const RESOURCES: &str = "/v1/resources";
 /// The VM service: POST of a [`GuestQuestion`](crate::site::GuestQuestion) gives a [`Guest`](crate::site::Guest).
 pub const GUEST: &str = "/v1/vms/{vm}/guest";
+/// The VM service: GET gives what the guest has, or null. POST gives [`Addressed`](crate::site::Addressed).
+pub const NETWORK: &str = "/v1/vms/{vm}/network";
+/// The VM service: POST of a [`StepCall`](crate::steps::StepCall) gives its outcome.
+pub const STEP: &str = "/v1/step";
 /// The VM service: PUT of a [`Reservation`](crate::site::Reservation).
 pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
 /// The VM service: PUT of an [`Opening`](crate::site::Opening) gives a [`View`](crate::instant::View). DELETE ends all.

@@ -74,13 +74,15 @@ pub struct NodeFile {
     pub outside: Option<HostPort>,
     /// Where other sites that cannot use UDP connect over TCP, if at all.
     pub tcp_listen: Option<SocketAddr>,
-    /// Whether a `libvirt` service may talk to QEMU past libvirt, to track raw disks.
+    /// Whether a `libvirt` service may talk to QEMU past libvirt, to track raw disks and to learn what guests have.
     pub qemu_monitor: bool,
+    /// The folder of the operator's programs for site runs.
+    pub steps: Option<PathBuf>,
 }
 
 impl From<NodeConfig> for NodeFile {
     fn from(config: NodeConfig) -> Self {
-        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true }
+        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true, steps: None }
     }
 }
 
@@ -124,7 +126,8 @@ impl NodeFile {
                 top.fault("outside", &format!("there is no next port for data after '{outside}'"), "use a lower port");
             }
             let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
-            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor })
+            let steps = top.absolute("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
+            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, steps })
         })
     }
 }

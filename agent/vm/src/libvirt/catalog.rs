@@ -59,6 +59,8 @@ pub(super) struct Catalog {
     /// For each running VM the first instant since which no event was missed, and nothing was pulled into an image.
     /// `None` while no events come.
     watched: Mutex<Option<BTreeMap<VmId, u64>>>,
+    /// The VMs whose guests may have booted anew since that was last asked.
+    rebooted: Mutex<BTreeSet<VmId>>,
     polling: tokio::sync::Mutex<()>,
     wake: Notify,
     polls: watch::Sender<u64>,
@@ -167,6 +169,10 @@ impl Catalog {
         if let (true, Some(known), Some(watched)) = (breaks_watch, &known, self.watched.lock().as_mut()) {
             watched.remove(&known.domain.id);
         }
+        if let Some(known) = known.as_ref().filter(|known| kind == "reboot" && known.domain.is_readdressed) {
+            self.rebooted.lock().insert(known.domain.id);
+            self.wake.notify_one();
+        }
         if is_change {
             if let Some(known) = &known {
                 self.mark(known.domain.id, ran);
@@ -189,6 +195,7 @@ impl Catalog {
                 _ = host.guard.arm(&armed);
                 // Events were missed: the next poll asks for everything again.
                 self.all().iter().for_each(|known| self.mark(known.domain.id, true));
+                self.rebooted.lock().extend(self.all().iter().map(|known| known.domain.id));
                 self.wake.notify_one();
                 *self.watched.lock() = Some(BTreeMap::new());
                 self.endings.forget_all();
@@ -208,6 +215,11 @@ impl Catalog {
     /// The number of the instant since which `vm` is watched; from now on it is, since the instant `now` at the latest.
     pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
         self.watched.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
+    }
+
+    /// The VMs whose guests may have booted anew since the last call.
+    pub(super) fn take_rebooted(&self) -> BTreeSet<VmId> {
+        std::mem::take(&mut self.rebooted.lock())
     }
 
     /// Waits until `vm` is off.

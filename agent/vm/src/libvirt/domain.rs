@@ -43,6 +43,10 @@ pub(super) struct Domain {
     pub resources: VmResources,
     /// Whether it has a channel for QEMU's guest agent.
     pub has_agent: bool,
+    /// Whether that agent gives the guest the addresses of `adapters` at each boot.
+    pub is_readdressed: bool,
+    /// For a copy in a drill: the hardware address of each adapter, and the port of its cable.
+    pub cables: Vec<(String, u16)>,
     /// The instants that are remembered.
     pub marks: Vec<Recorded>,
 }
@@ -70,13 +74,16 @@ impl Domain {
         let (memory, processors) = (number("memory").saturating_mul(1024), number("vcpu") as u32);
         let (id, networks) = (uuid.parse()?, of_kind("interface").map(network).collect());
         let is_agent = |channel| child(channel, "target").and_then(|target| target.attribute("name")) == Some(AGENT);
+        let role = Role::of(root).map_or(VmRole::Primary, |role| role.part);
         Ok(Self {
             id,
+            is_readdressed: of_kind("channel").any(is_agent) && addresses::are_given_each_boot(root),
+            cables: of_kind("interface").filter(|_| role == VmRole::Test).filter_map(cable).collect(),
             resources: VmResources { vm: id, memory, processors, networks },
             has_agent: of_kind("channel").any(is_agent),
             name: text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
-            role: Role::of(root).map_or(VmRole::Primary, |role| role.part),
+            role,
             disks: domain_disks::of(root),
             adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node, &given)).collect(),
             bound: devices.iter().copied().filter_map(bound).collect(),
@@ -108,6 +115,11 @@ fn adapter(number: usize, node: Node<'_, '_>, given: &BTreeMap<String, Addresses
         network: given.get(&mac).cloned().unwrap_or_default(),
         mac,
     }
+}
+
+fn cable(adapter: Node<'_, '_>) -> Option<(String, u16)> {
+    let source = child(adapter, "source").filter(|_| adapter.attribute("type") == Some("client"))?;
+    Some((network(adapter).0, source.attribute("port")?.parse().ok()?))
 }
 
 /// The hardware address of an adapter, and its network with its VLAN.

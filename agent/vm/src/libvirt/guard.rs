@@ -245,11 +245,9 @@ async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
     }
 }
 
-/// Sends `command` to the agent of a guest. libvirt's default is to wait for ever; that is restored for other programs.
+/// Sends `command` to the agent of a guest.
 pub(super) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
-    let id = vm.to_string();
-    let limit = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
-    virsh.run_all(CHANGE, &[&limit("20"), &[command, &id], &limit("-2")]).await.map(drop)
+    virsh.to_guest(vm, 20, &[command, &vm.to_string()]).await.map(drop)
 }
 
 /// Whether a failure of the guest's agent shows that there is no freeze of ours to end.

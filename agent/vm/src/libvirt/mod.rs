@@ -9,6 +9,8 @@
 //! only during a cycle, so other backup programs work beside it. A failure of `virsh` is judged by the VM's state, never by the
 //! daemon's words, which may be translated.
 
+mod addressing;
+mod cables;
 mod catalog;
 mod checkpoints;
 mod covered;
@@ -18,6 +20,7 @@ mod domain;
 mod endings;
 mod guard;
 mod guest;
+mod guest_agent;
 mod health;
 mod host;
 mod idle;

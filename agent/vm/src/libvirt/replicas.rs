@@ -24,7 +24,7 @@ mod rehearsal;
 mod replica_xml;
 pub mod role;
 mod run;
-mod run_files;
+pub(super) mod run_files;
 mod snapshots;
 #[cfg(test)]
 mod test_node;
@@ -364,6 +364,11 @@ impl Replicas {
     async fn forget_origin(&self, vm: VmId) -> Result<(), Refusal> {
         let origin = self.origin(vm);
         blocking(move || origin.remove()).await
+    }
+
+    /// The user that QEMU runs as.
+    pub(super) async fn qemu_user(&self) -> Result<u32, Refusal> {
+        Ok(self.usual().await?.user)
     }
 
     /// What does not change while this service runs: its kinds of domains, and QEMU's user.

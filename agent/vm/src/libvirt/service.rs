@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::{GuestNetwork, PromotionId};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::addressing::{self, Addressing};
+use super::cables::Cables;
 use super::catalog::{Catalog, POLL_EVERY};
 use super::disk_server::Opened;
 use super::guard::{Guard, GuardProgram};
@@ -34,7 +36,7 @@ use crate::retired;
 use crate::service::{
     FreezeId, Frozen, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
-use crate::site::{Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
+use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
 use crate::vm_path::location::Location;
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::owner::{Claim, PRIVATE};
@@ -96,6 +98,8 @@ pub(super) struct Inner {
     pub replicas: Replicas,
     pub obstacles: Obstacles,
     pub pacemaker: Pacemaker,
+    pub addressing: Arc<Addressing>,
+    pub cables: Arc<Cables>,
     opened: Opened,
     uses: LastUses,
     /// Why this host cannot do what is needed.
@@ -120,7 +124,7 @@ impl Libvirt {
     pub(crate) async fn open_with(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let inner = Arc::new(blocking(move || Inner::open(options, uses_monitor)).await?);
         inner.probe_locations().await;
-        let tasks = upkeep::start(&inner);
+        let tasks = upkeep::start(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
         // A libvirt that hangs does not hold up the answer that it does.
         let mut polls = inner.catalog.polls();
         _ = timeout(FIRST_POLL, polls.wait_for(|polls| *polls > 0)).await;
@@ -182,6 +186,8 @@ impl Inner {
             path,
             clock,
             pacemaker: Pacemaker::new(host.clone()),
+            addressing: Arc::default(),
+            cables: Arc::default(),
             opened: Opened::default(),
             host,
             catalog,
@@ -199,12 +205,21 @@ impl Inner {
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
         self.opened.close(Some(vm)).await;
+        self.hold_cables(vm).await?;
         let started = match self.pacemaker.start(&self.catalog, vm).await {
             Some(started) => started,
             None => self.replicas.start(vm).await,
         };
         self.follow(vm).await;
         started
+    }
+
+    /// Listens at the ports to which a copy's adapters connect, also after a restart of this service.
+    pub(super) async fn hold_cables(&self, vm: VmId) -> Result<(), Refusal> {
+        for (mac, port) in self.catalog.get(vm).map(|known| known.domain.cables.clone()).unwrap_or_default() {
+            self.cables.listen(vm, &mac, port, self.replicas.qemu_user().await?)?;
+        }
+        Ok(())
     }
 
     /// Looks at a VM that has just changed.
@@ -292,7 +307,11 @@ impl VmService for Libvirt {
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
         let own = own.chain(guest::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
-        Ok(own.chain(obstacles).chain(self.inner.replicas.notes().await?).collect())
+        Ok(own
+            .chain(obstacles)
+            .chain(self.inner.addressing.notes())
+            .chain(self.inner.replicas.notes().await?)
+            .collect())
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
@@ -309,6 +328,14 @@ impl VmService for Libvirt {
 
     async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
         Ok(signs::ask(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain, asked).await)
+    }
+
+    async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
+        Ok(addressing::learn(&self.inner.host, &*self.inner.catalog.get(vm)?).await)
+    }
+
+    async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
+        Ok(self.inner.addressing.give(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain).await)
     }
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
@@ -347,7 +374,13 @@ impl VmService for Libvirt {
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         self.inner.home.check()?;
-        let registered = self.inner.replicas.register(registration, terms).await;
+        let mut terms = terms.clone();
+        for adapter in registration.vm.adapters.iter().filter(|_| terms.in_drill) {
+            let user = self.inner.replicas.qemu_user().await?;
+            let port = self.inner.cables.listen(registration.vm.id, &adapter.mac, 0, user)?;
+            terms.cable_ports.insert(adapter.mac.to_ascii_lowercase(), port);
+        }
+        let registered = self.inner.replicas.register(registration, &terms).await;
         self.inner.follow(registration.vm.id).await;
         registered
     }
@@ -355,7 +388,7 @@ impl VmService for Libvirt {
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         let unregistered = self.inner.replicas.unregister(vm).await;
         self.inner.follow(vm).await;
-        unregistered
+        unregistered.inspect(|()| self.inner.cables.close(vm))
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {

@@ -8,6 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::domain::Domain;
+use super::guest_agent::GuestAgent;
 use super::virsh::{ASK, Virsh};
 use crate::site::{Guest, GuestQuestion};
 
@@ -25,13 +26,17 @@ pub(super) async fn ask(virsh: &Virsh, domain: &Domain, asked: &GuestQuestion) -
         answers.filter(|(_, failure)| failure.is_none()).map(|(answers, _)| answers.concat())
     };
     let mut guest = Guest { has_agent: domain.has_agent, ..Guest::default() };
+    let agent = GuestAgent { virsh, vm: domain.id };
     if domain.has_agent {
-        // `qemu-agent-command` would taint the domain.
-        guest.system = printed(&["guestinfo", &id, "--os"]).await.map(|text| system(&text));
+        guest.system = agent.system().await.map(|text| system(&text));
     }
     if asked.addresses || asked.port.is_some() {
         for source in ["lease", "arp"].into_iter().chain(guest.system.as_ref().map(|_| "agent")) {
-            let listed = printed(&["domifaddr", &id, "--full", "--source", source]).await.unwrap_or_default();
+            let listed = match source {
+                "agent" => agent.interfaces().await,
+                _ => printed(&["domifaddr", &id, "--full", "--source", source]).await,
+            };
+            let listed = listed.unwrap_or_default();
             guest.addresses.extend(addresses(&listed).filter(|(mac, _)| has_mac(domain, mac)).take(ADDRESSES_MAX));
         }
         guest.addresses.sort();
@@ -44,19 +49,37 @@ pub(super) async fn ask(virsh: &Virsh, domain: &Domain, asked: &GuestQuestion) -
     if let Some(file) = &asked.screenshot {
         let fresh = file.with_extension("new");
         printed(&["screenshot", &id, "--file", &fresh.to_string_lossy()]).await;
-        place_if_png(&fresh, file).await;
+        place_as_png(&fresh, file).await;
     }
     guest
 }
 
 /// A libvirt before 9.0 writes PPM, which no browser shows.
-async fn place_if_png(fresh: &Path, file: &Path) {
+async fn place_as_png(fresh: &Path, file: &Path) {
     let (fresh, file) = (fresh.to_owned(), file.to_owned());
-    _ = crate::aside::aside(move || match std::fs::read(&fresh) {
-        Ok(bytes) if bytes.starts_with(b"\x89PNG") => std::fs::rename(&fresh, file),
-        _ => std::fs::remove_file(&fresh),
+    _ = crate::aside::aside(move || {
+        let bytes = std::fs::read(&fresh)?;
+        if !bytes.starts_with(b"\x89PNG") {
+            let Some(png) = png_of(&bytes) else { return std::fs::remove_file(&fresh) };
+            std::fs::write(&fresh, png)?;
+        }
+        std::fs::rename(&fresh, file)
     })
     .await;
+}
+
+/// A PPM file as QEMU writes it: three lines, and three bytes for each pixel.
+fn png_of(ppm: &[u8]) -> Option<Vec<u8>> {
+    let [b"P6", size, b"255", pixels] = ppm.splitn(4, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let (width, height) = std::str::from_utf8(size).ok()?.split_once(' ')?;
+    let mut bytes = Vec::new();
+    let mut encoder = png::Encoder::new(&mut bytes, width.parse().ok()?, height.parse().ok()?);
+    encoder.set_color(png::ColorType::Rgb);
+    let mut writer = encoder.write_header().ok()?;
+    writer.write_image_data(pixels).and_then(|()| writer.finish()).ok()?;
+    Some(bytes)
 }
 
 fn has_mac(domain: &Domain, mac: &str) -> bool {
@@ -117,6 +140,18 @@ fn neighbours(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_screenshot_of_an_old_libvirt_becomes_a_png() {
+        let png = png_of(b"P6\n2 1\n255\n\n\x01\x02\xff\n\x00").unwrap();
+        let mut pixels = [0; 6];
+        png::Decoder::new(std::io::Cursor::new(png)).read_info().unwrap().next_frame(&mut pixels).unwrap();
+        assert_eq!(&pixels, b"\n\x01\x02\xff\n\x00");
+        for wrong in [&b"P6\n2 2\n255\nabcdef"[..], b"P6\n0 0\n255\n", b"P6\n99999 99999\n255\nabc", b"P5\n1 1\n255\na"]
+        {
+            assert_eq!(png_of(wrong), None);
+        }
+    }
 
     #[test]
     fn the_tables_of_virsh_and_the_kernel_are_read() {

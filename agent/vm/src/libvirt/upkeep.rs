@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
+use tokio::net::UnixListener;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
@@ -21,16 +22,18 @@ use crate::vm_path::location;
 /// How often it is checked whether this host can do what the service needs, where it could.
 const HEALTH_EVERY: Duration = Duration::from_secs(60);
 
-/// Starts them.
-pub(super) fn start(inner: &Arc<Inner>) -> Vec<AbortHandle> {
+/// Starts them. Without the socket for `cables`, only drills fail.
+pub(super) fn start(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<AbortHandle> {
     let tasks = [
         tokio::spawn(events(inner.clone())),
         tokio::spawn(poll_forever(inner.clone())),
         tokio::spawn(check_forever(inner.clone())),
         tokio::spawn(probe_forever(inner.clone())),
         tokio::spawn(follow_pacemaker(inner.clone())),
+        tokio::spawn(inner.addressing.clone().follow(inner.host.virsh.clone(), inner.catalog.clone())),
     ];
-    tasks.map(|task| task.abort_handle()).into()
+    let cables = cables.map(|listener| tokio::spawn(inner.cables.clone().serve(listener)));
+    tasks.into_iter().chain(cables).map(|task| task.abort_handle()).collect()
 }
 
 impl Inner {
@@ -75,9 +78,14 @@ async fn poll_forever(inner: Arc<Inner>) {
         inner.blame(Some(failure.into()));
         sleep(POLL_EVERY).await;
     }
+    inner.poll().await;
+    for known in inner.catalog.all() {
+        // A start is refused if that fails.
+        _ = inner.hold_cables(known.domain.id).await;
+    }
     loop {
-        inner.poll().await;
         inner.catalog.due().await;
+        inner.poll().await;
     }
 }
 

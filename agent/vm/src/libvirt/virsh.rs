@@ -1,14 +1,17 @@
 //! The calls of `virsh`. A call that hangs is ended by killing its process, and a crash of libvirt's client harms nobody
 //! else. The VM service keeps processes for its next calls (`shells`); other calls start one each.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -33,6 +36,8 @@ pub struct Virsh {
     uri: String,
     held: Option<Arc<OwnedFd>>,
     shells: Option<Arc<Shells>>,
+    /// Held during each command to the agent of a guest.
+    guests: Arc<Mutex<BTreeMap<VmId, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
 /// What came of a call.
@@ -144,7 +149,7 @@ impl From<Failure> for Refusal {
 impl Virsh {
     /// The daemon at `uri`.
     pub fn new(uri: impl Into<String>) -> Self {
-        Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None }
+        Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None, guests: Arc::default() }
     }
 
     /// The same daemon, by processes that stay for further calls.
@@ -176,6 +181,36 @@ impl Virsh {
         } else {
             Err(diagnosis::of(self, commands, failure(&errors)).await)
         }
+    }
+
+    /// Runs a command that waits for the agent of a guest, for `seconds` at most. libvirt's default is to wait for ever,
+    /// with one of its few workers. The limit is the VM's, so commands take turns, and other programs get the default back.
+    pub(super) async fn to_guest(&self, vm: VmId, seconds: u32, command: &[&str]) -> Result<String, Failure> {
+        match self.to_guest_undiagnosed(vm, seconds, command).await? {
+            (_, Some(failure)) => Err(diagnosis::of(self, &[command], failure).await),
+            (printed, None) => Ok(printed),
+        }
+    }
+
+    /// The same, without finding out what kind of failure there was.
+    pub(super) async fn to_guest_undiagnosed(
+        &self,
+        vm: VmId,
+        seconds: u32,
+        command: &[&str],
+    ) -> Result<(String, Option<Failure>), Failure> {
+        let turn = {
+            let mut guests = self.guests.lock();
+            guests.retain(|_, turn| turn.strong_count() > 0);
+            let turn = guests.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+            guests.insert(vm, Arc::downgrade(&turn));
+            turn
+        };
+        let _turn = turn.lock().await;
+        let (id, seconds) = (vm.to_string(), seconds.to_string());
+        let limit = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
+        let (answers, failure) = self.each_undiagnosed(CHANGE, &[&limit(&seconds), command, &limit("-2")]).await?;
+        Ok((answers.concat(), failure))
     }
 
     /// What each of several commands printed, and what went wrong with any of them: all of them run, whatever fails.

@@ -105,8 +105,8 @@ async fn every_route_reaches_its_operation() {
         ("GET", "/v1/storage", none.clone(), "storage_list", none.clone()),
         ("DELETE", "/v1/storage/a", none.clone(), "storage_remove", json!("a")),
         ("GET", "/v1/doctor?wait_seconds=30", none.clone(), "doctor", json!(30)),
-        ("GET", "/v1/network/map", none.clone(), "network_map_list", none.clone()),
-        ("POST", "/v1/network/map", rule.clone(), "network_map_add", rule.clone()),
+        ("GET", "/v1/network/map", none.clone(), "network_map_status", none.clone()),
+        ("POST", "/v1/network/map", rule.clone(), "network_map_create", rule.clone()),
         (
             "POST",
             "/v1/network/map/remove",

@@ -1,20 +1,20 @@
 //! The few packets that the switch reads and writes itself.
 
-use core::net::Ipv4Addr;
+use core::net::{Ipv4Addr, SocketAddrV4};
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
     ArpOperation, ArpPacket, ArpRepr, DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DhcpMessageType, DhcpPacket, DhcpRepr,
-    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl,
-    TcpPacket, TcpRepr, TcpSeqNumber, UdpPacket, UdpRepr,
+    ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, Icmpv4Message, Icmpv4Packet,
+    IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber, UdpPacket, UdpRepr,
 };
 
 /// The switch's own hardware address.
 pub(super) const OWN: EthernetAddress = EthernetAddress([0x02, 0x4c, 0x46, 0, 0, 1]);
-/// The port that probes come from.
-const PROBE_PORT: u16 = 47_446;
-/// Longer than a drill is kept, so that no lease is renewed.
-const LEASE_SECONDS: u32 = 4 * 24 * 3600;
+/// The port that probes come from. No system gives it to a connection of its own.
+pub(super) const PROBE_PORT: u16 = 7_446;
+/// Short, so that a copy which leases addresses takes over soon after it has booted.
+const LEASE_SECONDS: u32 = 120;
 /// Some clients drop a shorter answer.
 const DHCP_BYTES_MIN: usize = 300;
 
@@ -23,41 +23,99 @@ const DHCP_BYTES_MIN: usize = 300;
 pub(super) enum Said {
     /// The sender has the address `from`, and may want to know who has another.
     Arp { mac: EthernetAddress, from: Ipv4Addr, wants: Option<Ipv4Addr> },
-    /// It accepts a probe.
-    Accepts { mac: EthernetAddress, from: Ipv4Addr, to: Ipv4Addr, port: u16, acknowledged: TcpSeqNumber },
-    /// It asks for a lease, of a certain address or of any.
-    Asks { mac: EthernetAddress, transaction: u32, wants: Option<Ipv4Addr> },
+    /// A TCP segment. If it answers a SYN: whether it accepts that, and what it acknowledges.
+    Tcp { mac: EthernetAddress, from: SocketAddrV4, to: SocketAddrV4, answer: Option<(bool, TcpSeqNumber)> },
+    /// It asks for a lease.
+    Asks(Asking),
     /// It leases addresses.
     Offer,
 }
 
+/// A request for a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Asking {
+    pub(super) mac: EthernetAddress,
+    pub(super) transaction: u32,
+    /// The address, unless any will do.
+    pub(super) wants: Option<Ipv4Addr>,
+    /// Whether it has that already.
+    pub(super) renews: bool,
+    /// The server whose offer it takes.
+    pub(super) server: Option<Ipv4Addr>,
+}
+
+/// What follows the header of a frame.
+pub(super) fn payload(frame: &[u8]) -> &[u8] {
+    frame.get(ETHERNET_HEADER_LEN..).unwrap_or_default()
+}
+
+fn ip_of(frame: &[u8]) -> Option<Ipv4Packet<&[u8]>> {
+    let is_ip = EthernetFrame::new_checked(frame).ok()?.ethertype() == EthernetProtocol::Ipv4;
+    Ipv4Packet::new_checked(payload(frame)).ok().filter(|_| is_ip)
+}
+
 /// Checksums are not compared: a guest may leave them to its adapter.
 pub(super) fn read(frame: &[u8]) -> Option<Said> {
-    let frame = EthernetFrame::new_checked(frame).ok()?;
-    let mac = frame.src_addr();
-    if frame.ethertype() == EthernetProtocol::Arp {
-        let arp = ArpRepr::parse(&ArpPacket::new_checked(frame.payload()).ok()?).ok()?;
+    let header = EthernetFrame::new_checked(frame).ok()?;
+    let mac = header.src_addr();
+    if header.ethertype() == EthernetProtocol::Arp {
+        let arp = ArpRepr::parse(&ArpPacket::new_checked(header.payload()).ok()?).ok()?;
         let ArpRepr::EthernetIpv4 { operation, source_protocol_addr: from, target_protocol_addr: to, .. } = arp else {
             return None;
         };
         return Some(Said::Arp { mac, from, wants: (operation == ArpOperation::Request).then_some(to) });
     }
-    let ip = Ipv4Packet::new_checked(frame.payload()).ok().filter(|_| frame.ethertype() == EthernetProtocol::Ipv4)?;
+    let ip = ip_of(frame).filter(|ip| ip.frag_offset() == 0)?;
     if ip.next_header() == IpProtocol::Tcp {
-        let tcp = TcpPacket::new_checked(ip.payload()).ok().filter(|tcp| tcp.syn() && tcp.ack())?;
-        let (from, to, port, acknowledged) = (ip.src_addr(), ip.dst_addr(), tcp.src_port(), tcp.ack_number());
-        return (frame.dst_addr() == OWN).then_some(Said::Accepts { mac, from, to, port, acknowledged });
+        let tcp = TcpPacket::new_checked(ip.payload()).ok()?;
+        let answer = (tcp.ack() && (tcp.syn() || tcp.rst())).then(|| (tcp.syn(), tcp.ack_number()));
+        let from = SocketAddrV4::new(ip.src_addr(), tcp.src_port());
+        return Some(Said::Tcp { mac, from, to: SocketAddrV4::new(ip.dst_addr(), tcp.dst_port()), answer });
     }
     let udp = UdpPacket::new_checked(ip.payload()).ok().filter(|_| ip.next_header() == IpProtocol::Udp)?;
     let packet = DhcpPacket::new_checked(udp.payload()).ok();
     let packet = packet.filter(|_| [DHCP_SERVER_PORT, DHCP_CLIENT_PORT].contains(&udp.dst_port()))?;
-    let DhcpRepr { message_type, transaction_id: transaction, requested_ip, .. } = DhcpRepr::parse(&packet).ok()?;
-    match message_type {
-        DhcpMessageType::Discover => Some(Said::Asks { mac, transaction, wants: None }),
-        DhcpMessageType::Request => Some(Said::Asks { mac, transaction, wants: Some(requested_ip?) }),
-        DhcpMessageType::Offer | DhcpMessageType::Ack => Some(Said::Offer),
+    let said = DhcpRepr::parse(&packet).ok()?;
+    let (mac, transaction, server) = (said.client_hardware_address, said.transaction_id, said.server_identifier);
+    let asks = |wants, renews| Some(Said::Asks(Asking { mac, transaction, wants, renews, server }));
+    match said.message_type {
+        DhcpMessageType::Discover => asks(None, false),
+        DhcpMessageType::Request => asks(said.requested_ip.or(Some(said.client_ip)), !said.client_ip.is_unspecified()),
+        DhcpMessageType::Offer | DhcpMessageType::Ack | DhcpMessageType::Nak => Some(Said::Offer),
         _ => None,
     }
+}
+
+/// Where an IP packet goes that was sent to the switch as its gateway.
+pub(super) fn routed_to(frame: &[u8]) -> Option<Ipv4Addr> {
+    ip_of(frame).map(|ip| ip.dst_addr()).filter(|_| frame.starts_with(OWN.as_bytes()))
+}
+
+/// An IP packet from the switch to `mac`.
+pub(super) fn framed(mac: EthernetAddress, packet: &[u8]) -> Vec<u8> {
+    ethernet(mac, EthernetProtocol::Ipv4, packet.len(), |bytes| bytes.copy_from_slice(packet))
+}
+
+/// Its packet one hop further.
+pub(super) fn forwarded(frame: &[u8], mac: EthernetAddress) -> Option<Vec<u8>> {
+    let mut packet = Ipv4Packet::new_checked(payload(frame).to_vec()).ok().filter(|packet| packet.hop_limit() > 1)?;
+    packet.set_hop_limit(packet.hop_limit() - 1);
+    packet.fill_checksum();
+    Some(framed(mac, &packet.into_inner()))
+}
+
+/// The answer to a ping: some guests take a silent gateway for a dead network.
+pub(super) fn echo_reply(frame: &[u8]) -> Option<Vec<u8>> {
+    let asked = ip_of(frame).filter(|ip| ip.next_header() == IpProtocol::Icmp && ip.frag_offset() == 0)?;
+    Icmpv4Packet::new_checked(asked.payload()).ok().filter(|icmp| icmp.msg_type() == Icmpv4Message::EchoRequest)?;
+    let (src_addr, dst_addr, payload_len) = (asked.dst_addr(), asked.src_addr(), asked.payload().len());
+    let header = Ipv4Repr { src_addr, dst_addr, next_header: IpProtocol::Icmp, payload_len, hop_limit: 64 };
+    Some(ip(EthernetFrame::new_unchecked(frame).src_addr(), header, |bytes| {
+        bytes.copy_from_slice(asked.payload());
+        let mut reply = Icmpv4Packet::new_unchecked(bytes);
+        reply.set_msg_type(Icmpv4Message::EchoReply);
+        reply.fill_checksum();
+    }))
 }
 
 fn ethernet(to: EthernetAddress, ethertype: EthernetProtocol, bytes: usize, fill: impl FnOnce(&mut [u8])) -> Vec<u8> {
@@ -88,22 +146,17 @@ pub(super) fn arp_reply(own: Ipv4Addr, mac: EthernetAddress, guest: Ipv4Addr) ->
     ethernet(mac, EthernetProtocol::Arp, reply.buffer_len(), |bytes| reply.emit(&mut ArpPacket::new_unchecked(bytes)))
 }
 
-pub(super) fn syn(from: Ipv4Addr, mac: EthernetAddress, to: (Ipv4Addr, u16)) -> Vec<u8> {
+pub(super) fn syn(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4) -> Vec<u8> {
     tcp(from, mac, to, TcpControl::Syn, TcpSeqNumber(1))
 }
 
 /// Ends a probe before any program of the guest sees a connection.
-pub(super) fn reset(from: Ipv4Addr, mac: EthernetAddress, to: (Ipv4Addr, u16), number: TcpSeqNumber) -> Vec<u8> {
+pub(super) fn reset(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4, number: TcpSeqNumber) -> Vec<u8> {
     tcp(from, mac, to, TcpControl::Rst, number)
 }
 
-fn tcp(
-    from: Ipv4Addr,
-    mac: EthernetAddress,
-    (to, port): (Ipv4Addr, u16),
-    control: TcpControl,
-    number: TcpSeqNumber,
-) -> Vec<u8> {
+fn tcp(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4, control: TcpControl, number: TcpSeqNumber) -> Vec<u8> {
+    let (to, port) = (*to.ip(), to.port());
     let segment = TcpRepr {
         src_port: PROBE_PORT,
         dst_port: port,
@@ -130,40 +183,69 @@ pub(super) struct Lease {
     pub(super) mac: EthernetAddress,
     pub(super) transaction: u32,
     pub(super) address: Ipv4Addr,
+    /// Whether the client has it already.
+    pub(super) renews: bool,
+    pub(super) mask: Ipv4Addr,
+    pub(super) gateway: Option<Ipv4Addr>,
+    pub(super) dns: Vec<Ipv4Addr>,
     pub(super) server: Ipv4Addr,
 }
 
-/// It names no router and no name server: there is none.
-pub(super) fn lease(&Lease { kind, mac, transaction, address, server }: &Lease) -> Option<Vec<u8>> {
+pub(super) fn lease(lease: &Lease) -> Option<Vec<u8>> {
     let answer = DhcpRepr {
-        message_type: kind,
-        transaction_id: transaction,
+        client_ip: if lease.renews { lease.address } else { Ipv4Addr::UNSPECIFIED },
+        your_ip: lease.address,
+        router: lease.gateway,
+        subnet_mask: Some(lease.mask),
+        server_identifier: Some(lease.server),
+        dns_servers: (!lease.dns.is_empty()).then(|| lease.dns.iter().copied().take(3).collect()),
+        lease_duration: Some(LEASE_SECONDS),
+        ..dhcp(lease.kind, lease.mac, lease.transaction)
+    };
+    let to = if lease.renews { lease.address } else { Ipv4Addr::BROADCAST };
+    let ports = UdpRepr { src_port: DHCP_SERVER_PORT, dst_port: DHCP_CLIENT_PORT };
+    udp(lease.mac, (lease.server, to), ports, &answer)
+}
+
+/// Asks whether a copy leases addresses.
+pub(super) fn discover(transaction: u32) -> Option<Vec<u8>> {
+    let ports = UdpRepr { src_port: DHCP_CLIENT_PORT, dst_port: DHCP_SERVER_PORT };
+    let ends = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);
+    udp(EthernetAddress::BROADCAST, ends, ports, &dhcp(DhcpMessageType::Discover, OWN, transaction))
+}
+
+fn dhcp(message_type: DhcpMessageType, mac: EthernetAddress, transaction_id: u32) -> DhcpRepr<'static> {
+    DhcpRepr {
+        message_type,
+        transaction_id,
         secs: 0,
         client_hardware_address: mac,
         client_ip: Ipv4Addr::UNSPECIFIED,
-        your_ip: address,
-        server_ip: server,
+        your_ip: Ipv4Addr::UNSPECIFIED,
+        server_ip: Ipv4Addr::UNSPECIFIED,
         router: None,
-        subnet_mask: Some(Ipv4Addr::new(255, 255, 255, 0)),
+        subnet_mask: None,
         relay_agent_ip: Ipv4Addr::UNSPECIFIED,
         broadcast: true,
         requested_ip: None,
         client_identifier: None,
-        server_identifier: Some(server),
+        server_identifier: None,
         parameter_request_list: None,
         dns_servers: None,
         max_size: None,
-        lease_duration: Some(LEASE_SECONDS),
+        lease_duration: None,
         renew_duration: None,
         rebind_duration: None,
         additional_options: &[],
-    };
-    let mut payload = vec![0; answer.buffer_len().max(DHCP_BYTES_MIN)];
-    answer.emit(&mut DhcpPacket::new_unchecked(&mut payload[..])).ok()?;
-    let (ports, to) = (UdpRepr { src_port: DHCP_SERVER_PORT, dst_port: DHCP_CLIENT_PORT }, Ipv4Addr::BROADCAST);
+    }
+}
+
+fn udp(mac: EthernetAddress, (from, to): (Ipv4Addr, Ipv4Addr), ports: UdpRepr, said: &DhcpRepr<'_>) -> Option<Vec<u8>> {
+    let mut payload = vec![0; said.buffer_len().max(DHCP_BYTES_MIN)];
+    said.emit(&mut DhcpPacket::new_unchecked(&mut payload[..])).ok()?;
     let (next_header, payload_len) = (IpProtocol::Udp, ports.header_len() + payload.len());
-    Some(ip(mac, Ipv4Repr { src_addr: server, dst_addr: to, next_header, payload_len, hop_limit: 64 }, |bytes| {
+    Some(ip(mac, Ipv4Repr { src_addr: from, dst_addr: to, next_header, payload_len, hop_limit: 64 }, |bytes| {
         let (mut packet, fill) = (UdpPacket::new_unchecked(bytes), |bytes: &mut [u8]| bytes.copy_from_slice(&payload));
-        ports.emit(&mut packet, &server.into(), &to.into(), payload.len(), fill, &ChecksumCapabilities::default());
+        ports.emit(&mut packet, &from.into(), &to.into(), payload.len(), fill, &ChecksumCapabilities::default());
     }))
 }

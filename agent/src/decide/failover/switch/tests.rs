@@ -3,31 +3,81 @@ use smoltcp::iface::{Config, Interface, SocketSet};
 use smoltcp::phy::{self, DeviceCapabilities};
 use smoltcp::socket::dhcpv4;
 use smoltcp::time::Instant;
+use smoltcp::wire::{DhcpMessageType, EthernetProtocol, Ipv4Cidr, Ipv4Packet, TcpPacket};
 
+use super::packets::Lease;
 use super::*;
 
 fn vm(number: u8) -> VmId {
     VmId(uuid::Uuid::from_u128(number.into()))
 }
 
+fn mac(number: u8) -> EthernetAddress {
+    EthernetAddress([0x52, 0x54, 0, 0, 0, number])
+}
+
+fn adapter(number: u8, segment: &str, addresses: &[Ipv4Addr]) -> Adapter {
+    let (mac, segment) = (format!("52:54:00:00:00:0{number}"), segment.to_owned());
+    Adapter { vm: Some(vm(number)), mac, segment, addresses: addresses.to_vec(), ..Adapter::default() }
+}
+
+const FIRST: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 10);
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
+const SERVER: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 13);
+const IN_DMZ: Ipv4Addr = Ipv4Addr::new(10, 2, 0, 12);
+
 /// VMs 0 and 1 share a segment, 2 has its own, and 3 is on another node.
 fn switch() -> Switch {
-    let adapter = |(number, segment): (u8, &str)| {
-        let addresses = Vec::from_iter((number != 1).then_some(Ipv4Addr::new(192, 168, 7, 10 + number)));
-        Adapter {
-            vm: Some(vm(number)),
-            mac: format!("52:54:00:00:00:0{number}"),
-            segment: segment.to_owned(),
-            addresses,
-        }
-    };
-    let mut switch = Switch::new([(0, "lan"), (1, "lan"), (2, "dmz"), (3, "lan")].map(adapter).into());
+    let first = Adapter { length: Some(27), gateways: vec![GATEWAY], dns: vec![SERVER], ..adapter(0, "lan", &[FIRST]) };
+    let mut switch =
+        Switch::new(vec![first, adapter(1, "lan", &[]), adapter(2, "dmz", &[IN_DMZ]), adapter(3, "lan", &[SERVER])]);
     (0..3).for_each(|number| drop(switch.plug(vm(number))));
     switch
 }
 
 fn frame(from: u8, to: [u8; 6]) -> Vec<u8> {
-    [&to[..], &[0x52, 0x54, 0, 0, 0, from], &[0x88, 0xb5, 1, 2]].concat()
+    [&to[..], mac(from).as_bytes(), &[0x88, 0xb5], &[1; 46]].concat()
+}
+
+/// One of the switch's own frames, as if the guest `number` had sent it.
+fn sent_by(number: u8, mut frame: Vec<u8>) -> Vec<u8> {
+    frame[6..12].copy_from_slice(mac(number).as_bytes());
+    frame
+}
+
+fn who_has(number: u8, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
+    let mut frame = sent_by(number, packets::arp_reply(from, EthernetAddress::BROADCAST, wanted));
+    frame[21] = 1;
+    frame
+}
+
+fn is_answered(switch: &mut Switch, frame: &[u8]) -> bool {
+    switch.take(0, frame).iter().any(|out| matches!(out, Out::Port(0, reply) if reply.len() == FRAME_MIN))
+}
+
+#[test]
+fn it_stands_in_only_for_a_gateway_that_no_copy_claims() {
+    let mut switch = switch();
+    let mut answers = |from, wanted| [(); 3].map(|()| is_answered(&mut switch, &who_has(0, from, wanted)));
+    assert_eq!(answers(Ipv4Addr::UNSPECIFIED, GATEWAY), [false; 3], "a guest checks whether an address is free");
+    assert_eq!(answers(FIRST, SERVER), [false; 3]);
+    assert_eq!(answers(FIRST, GATEWAY), [false, true, true]);
+    switch.take_from_node("lan", &who_has(3, GATEWAY, GATEWAY));
+    assert!(!is_answered(&mut switch, &who_has(0, FIRST, GATEWAY)), "a router has booted");
+}
+
+#[test]
+fn it_routes_between_segments_and_nowhere_else() {
+    let mut switch = switch();
+    let mut routed = |number, from, to| {
+        switch.take(number, &sent_by(number as u8, packets::syn(from, OWN, SocketAddrV4::new(to, 22))))
+    };
+    let [Out::Port(2, arrived), Out::Nodes(..)] = &routed(0, FIRST, IN_DMZ)[..] else { panic!("it does not arrive") };
+    let packet = Ipv4Packet::new_checked(packets::payload(arrived)).unwrap();
+    assert!(arrived.starts_with(mac(2).as_bytes()) && packet.verify_checksum() && packet.hop_limit() == 63);
+    assert!(matches!(&routed(2, IN_DMZ, FIRST)[..], [Out::Port(0, _)]));
+    assert!(routed(2, IN_DMZ, SERVER).iter().any(|out| matches!(out, Out::Nodes(segment, _) if segment == "lan")));
+    assert_eq!(routed(0, FIRST, Ipv4Addr::new(192, 0, 2, 1)), []);
 }
 
 #[test]
@@ -83,50 +133,140 @@ impl phy::Device for Cable {
     }
 }
 
-fn leased(switch: &mut Switch, number: u8) -> Option<Ipv4Addr> {
+/// Runs a DHCP client with the hardware address of VM `client` behind the adapter `number`, for ten minutes. Gives its
+/// leases, and the frames for other nodes.
+fn leases(switch: &mut Switch, number: usize, client: u8) -> (Vec<dhcpv4::Config<'static>>, Vec<Vec<u8>>) {
     let (mut cable, mut sockets) = (Cable::default(), SocketSet::new(Vec::new()));
-    let mut guest =
-        Interface::new(Config::new(EthernetAddress([0x52, 0x54, 0, 0, 0, number]).into()), &mut cable, Instant::ZERO);
+    let mut guest = Interface::new(Config::new(mac(client).into()), &mut cable, Instant::ZERO);
     let client = sockets.add(dhcpv4::Socket::new());
-    (0..60).find_map(|second| {
+    let (mut leases, mut elsewhere) = (Vec::new(), Vec::new());
+    for second in 0..600 {
         guest.poll(Instant::from_secs(second), &mut cable, &mut sockets);
-        for out in cable.outgoing.drain(..).flat_map(|frame| switch.take(number.into(), &frame)) {
-            cable.incoming.extend(if let Out::Port(to, frame) = out {
-                (to == usize::from(number)).then_some(frame)
-            } else {
-                None
-            });
+        for out in cable.outgoing.drain(..).flat_map(|frame| switch.take(number, &frame)) {
+            match out {
+                Out::Port(to, frame) if to == number => cable.incoming.push(frame),
+                Out::Nodes(_, frame) => elsewhere.push(frame),
+                _ => {}
+            }
         }
-        let dhcpv4::Event::Configured(lease) = sockets.get_mut::<dhcpv4::Socket<'_>>(client).poll()? else {
-            return None;
-        };
-        Some(lease.address.address())
-    })
+        if let Some(dhcpv4::Event::Configured(lease)) = sockets.get_mut::<dhcpv4::Socket<'_>>(client).poll() {
+            guest.update_ip_addrs(|all| _ = all.push(lease.address.into()));
+            let dhcpv4::Config { server, address, router, dns_servers, .. } = lease;
+            leases.push(dhcpv4::Config { server, address, router, dns_servers, packet: None });
+        }
+    }
+    (leases, elsewhere)
+}
+
+fn offer() -> Vec<u8> {
+    let (kind, mac, mask) = (DhcpMessageType::Offer, EthernetAddress::BROADCAST, Ipv4Addr::BROADCAST);
+    let lease = Lease {
+        kind,
+        mac,
+        transaction: 0,
+        address: FIRST,
+        renews: false,
+        mask,
+        gateway: None,
+        dns: vec![],
+        server: SERVER,
+    };
+    packets::lease(&lease).unwrap()
 }
 
 #[test]
-fn a_guest_gets_the_address_of_its_own_site_or_a_free_one_unless_a_vm_leases() {
+fn a_guest_gets_and_keeps_what_it_has_at_its_own_site_unless_a_vm_leases() {
     let mut switch = switch();
+    let (own, elsewhere) = leases(&mut switch, 0, 0);
+    let [own] = &own[..] else { panic!("it is renewed, and never lost: {own:?}") };
     assert_eq!(
-        [0, 1].map(|number| leased(&mut switch, number)),
-        [10, 101].map(|host| Some(Ipv4Addr::new(192, 168, 7, host)))
+        (own.address, own.router, &own.dns_servers[..]),
+        (Ipv4Cidr::new(FIRST, 27), Some(GATEWAY), &[SERVER][..])
     );
-    assert_eq!(switch.probe(vm(1), &[22, 80]).len(), 2, "it is probed at its lease");
-    let (address, kind) = (Ipv4Addr::new(192, 168, 7, 9), DhcpMessageType::Offer);
-    let offer =
-        packets::lease(&Lease { kind, mac: EthernetAddress::BROADCAST, transaction: 0, address, server: address });
-    switch.take_from_node("dmz", &offer.unwrap());
-    assert_eq!(leased(&mut switch, 2), None);
+    let asks_for_a_server =
+        |frame: &&Vec<u8>| matches!(packets::read(frame), Some(Said::Asks(asking)) if asking.mac == OWN);
+    assert!(elsewhere.iter().filter(asks_for_a_server).count() >= 5, "a lease is short");
+
+    assert_eq!(leases(&mut switch, 1, 9).0, [], "another client behind the adapter");
+    let spare = leases(&mut switch, 1, 1).0[0].address;
+    assert!(
+        spare.network() == own.address.network() && ![FIRST, GATEWAY, SERVER].contains(&spare.address()),
+        "{spare}"
+    );
+    assert!(!switch.probe(vm(1), &[22]).is_empty(), "it is probed at its lease");
+    switch.take_from_node("dmz", &offer());
+    assert_eq!(leases(&mut switch, 2, 2).0, []);
+}
+
+/// A guest with port 22 open. It answers as Linux does: to a host of its subnet directly, to others through its gateway.
+struct Guest {
+    own: Ipv4Cidr,
+    gateway: Option<Ipv4Addr>,
+    neighbours: BTreeMap<Ipv4Addr, EthernetAddress>,
+}
+
+impl Guest {
+    fn take(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
+        let from = match packets::read(frame)? {
+            Said::Arp { mac, from, wants: None } => return self.neighbours.insert(from, mac).and(None),
+            Said::Tcp { from, .. } if TcpPacket::new_checked(&packets::payload(frame)[20..]).ok()?.syn() => from,
+            _ => return None,
+        };
+        let (own, to) = (self.own.address(), *from.ip());
+        let is_no_host = self.own.prefix_len() < 31
+            && [self.own.broadcast(), Some(self.own.network().address())].contains(&Some(to));
+        let hop = if self.own.contains_addr(&to) { Some(to).filter(|_| !is_no_host) } else { self.gateway }?;
+        let Some(mac) = self.neighbours.get(&hop) else { return Some(who_has(0, own, hop)) };
+        let mut answer = EthernetFrame::new_unchecked(sent_by(0, packets::syn(own, *mac, from)));
+        assert_eq!(answer.ethertype(), EthernetProtocol::Ipv4);
+        let mut segment = TcpPacket::new_unchecked(&mut answer.payload_mut()[20..]);
+        segment.set_src_port(22);
+        segment.set_ack(true);
+        Some(answer.into_inner())
+    }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 2_000, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
+
+    /// Its neighbours and its gateway may be other copies, and the switch may know neither its mask nor its gateway.
+    #[test]
+    fn a_guest_is_proven_whatever_its_address_and_mask(
+        host in any::<u16>(),
+        length in prop_oneof![8..=32_u8, 24..=32_u8],
+        (has_gateway, knows_gateway, is_crowded) in any::<(bool, bool, bool)>(),
+    ) {
+        let address = Ipv4Addr::from_bits(0x0a01_0000 + u32::from(host));
+        prop_assume!(landfall_proto::model::HostAddress::new(address.into(), length).is_ok());
+        let own = Ipv4Cidr::new(address, length);
+        let gateway = if length == 32 { GATEWAY } else { Ipv4Addr::from_bits(own.network().address().to_bits() + 1) };
+        let gateway = Some(gateway).filter(|gateway| length == 32 || (has_gateway && *gateway != address));
+        let others = [1, 2, 3].map(|bits| Ipv4Addr::from_bits(address.to_bits() ^ bits));
+        let first = Adapter { gateways: Vec::from_iter(gateway.filter(|_| knows_gateway)), ..adapter(0, "lan", &[address]) };
+        let mut switch = Switch::new(vec![first, adapter(1, "lan", &others)]);
+        let mut guest = Guest { own, gateway, neighbours: BTreeMap::new() };
+        for other in others.into_iter().chain(gateway).filter(|_| is_crowded) {
+            switch.take_from_node("lan", &who_has(1, other, other));
+            guest.neighbours.insert(other, mac(1));
+        }
+        for _ in 0..5 {
+            let mut frames = switch.probe(vm(0), &[22]);
+            while let Some(out) = frames.pop() {
+                let Out::Port(0, frame) = out else { continue };
+                prop_assert!(frame.len() >= FRAME_MIN);
+                frames.extend(guest.take(&frame).into_iter().flat_map(|answer| switch.take(0, &answer)));
+            }
+        }
+        prop_assert_eq!(switch.open(vm(0), &[80, 22]), Some(22));
+    }
 
     #[test]
-    fn no_frame_of_a_guest_breaks_the_switch(kind in 0..3_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
-        let (mac, address) = (EthernetAddress([0x52, 0x54, 0, 0, 0, 0]), Ipv4Addr::new(192, 168, 7, 10));
-        let request = Lease { kind: DhcpMessageType::Discover, mac, transaction: 0, address, server: address };
-        let whole = [packets::arp_reply(address, mac, address), packets::syn(address, mac, (address, 22)), packets::lease(&request).unwrap()];
+    fn no_frame_of_a_guest_breaks_the_switch(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
+        let mut ping = packets::syn(FIRST, OWN, SocketAddrV4::new(GATEWAY, 22));
+        (ping[23], ping[34]) = (1, 8);
+        let mut discover = packets::discover(1).unwrap();
+        discover[70..76].copy_from_slice(mac(0).as_bytes());
+        let whole = [who_has(0, FIRST, GATEWAY), packets::syn(FIRST, OWN, SocketAddrV4::new(SERVER, 22)), offer(), ping, discover];
         let (mut frame, mut switch) = (whole[kind].clone(), switch());
         for (at, byte) in changes {
             let at = usize::from(at) % frame.len();

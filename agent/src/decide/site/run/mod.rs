@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Signs};
-use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::decide::operations::causes::span;
 use crate::decide::vms::reason::CHECK_LOG;
@@ -55,6 +56,8 @@ pub enum Order {
     Reverse(VmId),
     /// Make the other site its destination and its home.
     Reroute(VmId),
+    /// Run the operator's steps.
+    Steps(Moment),
     /// Let all VMs go to the other site.
     Release,
     /// Take the run back.
@@ -72,8 +75,9 @@ impl Order {
             | Self::Start(vm)
             | Self::Verify(vm)
             | Self::Reverse(vm)
+            | Self::Steps(Moment::VmReady(vm))
             | Self::Reroute(vm) => Some(*vm),
-            Self::Release | Self::Cancel(_) | Self::End => None,
+            Self::Steps(_) | Self::Release | Self::Cancel(_) | Self::End => None,
         }
     }
 }
@@ -311,7 +315,11 @@ impl Situation<'_> {
         let (booted, since) = (self.at(row, RunStep::Booted), row.progress.since);
         let (is_drill, proven) = (self.run.goal == Goal::Drill, self.state.site.proven.get(&row.vm));
         let verdict = match &signs.guest {
-            GuestSigns::Answers(proof) => Some(Progress { proof: Some((self.now, proof.clone())), ..booted }),
+            GuestSigns::Answers(proof) => {
+                let fault =
+                    signs.fault.clone().filter(|fault| fault.code == ADDRESSES_NOT_SET).or(booted.fault.clone());
+                Some(Progress { proof: Some((self.now, proof.clone())), fault, ..booted })
+            }
             _ if signs.running == Some(false) => return self.has_stopped(row, signs),
             GuestSigns::Silent(what) => {
                 // A drill may have proven it by a port that the host cannot reach in the real network.

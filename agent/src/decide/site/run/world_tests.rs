@@ -357,7 +357,9 @@ impl World {
                 }
                 (row.unwrap().progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id }))
             }
-            Order::HandOver(..) | Order::Verify(_) | Order::Reroute(_) => panic!("two sites of one node, and no drill"),
+            Order::HandOver(..) | Order::Verify(_) | Order::Reroute(_) | Order::Steps(_) => {
+                panic!("two sites of one node, and neither drill nor steps")
+            }
         };
         let (vm, from) = row.map(|row| (row.vm, row.progress.step)).unwrap();
         self.change(

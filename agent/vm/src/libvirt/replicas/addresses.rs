@@ -11,17 +11,25 @@ use super::definition::tree::Element;
 use crate::xml::{child, content};
 
 /// The namespace of the element.
-const ADDRESSES: &str = "urn:landfall:addresses";
+pub(in crate::libvirt) const ADDRESSES: &str = "urn:landfall:addresses";
+
+fn found<'a, 'b>(domain: Node<'a, 'b>) -> Option<Node<'a, 'b>> {
+    child(domain, "metadata")?.children().find(|element| element.has_tag_name((ADDRESSES, "addresses")))
+}
 
 /// What the adapters of `domain` were given, by hardware address.
 pub(in crate::libvirt) fn read(domain: Node<'_, '_>) -> BTreeMap<String, Addresses> {
-    let mut elements = child(domain, "metadata").into_iter().flat_map(|metadata| metadata.children());
-    let found = elements.find(|element| element.has_tag_name((ADDRESSES, "addresses")));
-    found.and_then(|element| serde_json::from_str(&content(element)).ok()).unwrap_or_default()
+    found(domain).and_then(|element| serde_json::from_str(&content(element)).ok()).unwrap_or_default()
 }
 
-/// The element for `<metadata>`; none if no adapter was given anything.
-pub(super) fn element(given: &BTreeMap<String, Addresses>) -> Option<Element> {
+/// Whether the guest is to get them again at each boot.
+pub(in crate::libvirt) fn are_given_each_boot(domain: Node<'_, '_>) -> bool {
+    found(domain).is_some_and(|element| element.has_attribute("away"))
+}
+
+/// The element for `<metadata>`; none if no adapter was given anything. At its home a guest's disk says what it has.
+pub(super) fn element(given: &BTreeMap<String, Addresses>, is_away: bool) -> Option<Element> {
     let text = serde_json::to_string(given).ok().filter(|_| !given.is_empty())?;
-    Some(Element::new("landfall:addresses").with("xmlns:landfall", ADDRESSES).with_text(&text))
+    let element = Element::new("landfall:addresses").with("xmlns:landfall", ADDRESSES).with_text(&text);
+    Some(if is_away { element.with("away", "yes") } else { element })
 }

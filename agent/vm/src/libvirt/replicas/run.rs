@@ -108,7 +108,10 @@ fn prepare(
     let addresses = addressed.map(|adapter| (adapter.mac.to_ascii_lowercase(), adapter.network.clone()));
     let addresses: std::collections::BTreeMap<_, _> = addresses.collect();
     // Ours would say DHCP, while the guest's own seed has the addresses of its home.
-    let seed = run.seed.clone().filter(|_| !(is_home && addresses.is_empty() && run_files::has_own_seed(machine, run)));
+    let seed = run
+        .seed
+        .clone()
+        .filter(|_| !(is_home && addresses.is_empty() && run_files::has_own_seed(machine, &run.images)));
     Ok(Wanted {
         name,
         id,

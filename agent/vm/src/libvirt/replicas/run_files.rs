@@ -102,7 +102,7 @@ pub(super) fn place_boot_files(
 }
 
 /// Whether the VM has a cloud-init seed of its own, as a CD or as a small disk.
-pub(super) fn has_own_seed(machine: &Machine, run: &Startup) -> bool {
+pub(in crate::libvirt) fn has_own_seed(machine: &Machine, images: &[StartupImage]) -> bool {
     // Where ISO 9660, FAT16 and FAT32 have the label of a volume.
     const LABELS: [usize; 3] = [32_808, 43, 71];
     let is_seed = |bytes: &[u8]| {
@@ -114,7 +114,7 @@ pub(super) fn has_own_seed(machine: &Machine, run: &Startup) -> bool {
         let mut bytes = Vec::new();
         Content::open(&image.path, SEED_MAX).ok()?.take(1 << 16).read_to_end(&mut bytes).ok().map(|_| bytes)
     };
-    let mut disks = run.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).filter_map(beginning);
+    let mut disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).filter_map(beginning);
     machine.files.values().any(|bytes| is_seed(bytes)) || disks.any(|bytes| is_seed(&bytes))
 }
 

@@ -32,6 +32,8 @@ static TERMS: Terms = Terms {
     left_by: None,
     own_disks: Vec::new(),
     cables: Vec::new(),
+    in_drill: false,
+    cable_ports: BTreeMap::new(),
     for_other_node: false,
     was_pacemakers: false,
 };

@@ -4,7 +4,6 @@ use landfall_proto::refusal::quoted;
 
 use super::Deriving;
 use super::tree::Element;
-use crate::site::Cable;
 
 /// The attributes of an adapter that say how it is attached to its host.
 pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
@@ -43,11 +42,14 @@ pub(super) fn unplug(adapter: &mut Element) {
 }
 
 /// Connects an unplugged adapter to the test network. No frame of it reaches an interface of the host.
-fn plug(adapter: &mut Element, cable: &Cable) {
-    let end = |name, port: u16| Element::new(name).with("address", "127.0.0.1").with("port", &port.to_string());
+fn plug(adapter: &mut Element, kind: &str, source: Element) {
     adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
-    adapter.set("type", "udp");
-    adapter.children.push(end("source", cable.switch).with_child(end("local", cable.adapter)));
+    adapter.set("type", kind);
+    adapter.children.push(source);
+}
+
+fn on_loopback(name: &str, port: u16) -> Element {
+    Element::new(name).with("address", "127.0.0.1").with("port", &port.to_string())
 }
 
 impl Deriving<'_> {
@@ -57,7 +59,16 @@ impl Deriving<'_> {
         self.check_filter(adapter, &mac);
         if self.is_test() {
             unplug(adapter);
-            return self.terms.cables.iter().filter(|cable| cable.mac == mac).for_each(|cable| plug(adapter, cable));
+            if let Some(port) = self.terms.cable_ports.get(&mac) {
+                plug(adapter, "client", on_loopback("source", *port));
+            } else if let Some(cable) = self.terms.cables.iter().find(|cable| cable.mac == mac) {
+                plug(
+                    adapter,
+                    "udp",
+                    on_loopback("source", cable.switch).with_child(on_loopback("local", cable.adapter)),
+                );
+            }
+            return;
         }
         let key = match kind.as_str() {
             "bridge" | "network" => kind.as_str(),

@@ -33,7 +33,11 @@ impl Deriving<'_> {
             }
             _ => true,
         });
-        if self.is_test() && self.terms.cables.is_empty() && devices.child("interface").is_some() {
+        if self.is_test()
+            && !self.terms.in_drill
+            && self.terms.cables.is_empty()
+            && devices.child("interface").is_some()
+        {
             let message = "the adapters of a test are not connected to any network".to_owned();
             self.note("test_unconnected", message, "no action is needed: the VM itself may run at the same time");
         }

@@ -26,7 +26,7 @@ impl Deriving<'_> {
             .splice(0..0, [Element::new("name").with_text(&wanted.name), Element::new("uuid").with_text(&id)]);
         let metadata = domain.ensure("metadata");
         metadata.children.push(wanted.role.element(wanted.id));
-        metadata.children.extend(addresses::element(&wanted.addresses));
+        metadata.children.extend(addresses::element(&wanted.addresses, self.terms.retired.is_none()));
         // A VM that has moved into its own images was not set back in time.
         for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();

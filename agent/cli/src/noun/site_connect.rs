@@ -1,0 +1,181 @@
+//! `landfall site connect`: a port of loopback that leads to a copy in a drill.
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use clap::Args;
+use data_encoding::BASE64;
+use hyper::Method;
+use landfall_api::client::{Client, Patience, route};
+use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus, PIECE_MAX, TOO_MANY};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_vm::loopback::user_of;
+use serde::Serialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::table::ToText;
+
+/// How long a connection waits for its turn before it asks again.
+const TURN_PAUSE: Duration = Duration::from_millis(200);
+/// The most connections at a time. Further ones wait in the kernel.
+const ACCEPTED_MAX: usize = 16;
+
+#[derive(Debug, Args)]
+pub(crate) struct Connect {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// The copy's TCP port.
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    port: u16,
+    /// The port on 127.0.0.1. Default: a free one. Example: --listen 8080
+    #[arg(long, value_name = "PORT")]
+    listen: Option<u16>,
+    /// A command that gets that port as LANDFALL_PORT. This one ends with it, and with its exit code. Default: none.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Serialize)]
+struct Offered {
+    address: SocketAddr,
+}
+
+impl ToText for Offered {
+    fn text(&self, _: &Style) -> String {
+        format!("{}\n", self.address)
+    }
+}
+
+/// The copy, as the agent reaches it.
+#[derive(Clone)]
+struct Copy {
+    client: Client,
+    route: String,
+}
+
+pub(super) async fn run(
+    Connect { vm, port, listen, command }: Connect,
+    session: &mut Session<'_>,
+) -> Result<(), Ended> {
+    let client = session.client().clone();
+    let of = |vm: String| Copy { client: client.clone(), route: route(&["vms", &vm, "connections"]) };
+    let copy = of(of(vm.to_string()).ask(ConnectionRequest::Try { port }).await?.uuid.to_string());
+    let unusable = |error: std::io::Error| {
+        Refusal::new(
+            Class::Failed,
+            "cannot_listen",
+            format!("port {} of 127.0.0.1: {error}", listen.unwrap_or_default()),
+        )
+        .remedy("leave --listen out, for a free port")
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, listen.unwrap_or_default())).await.map_err(unusable)?;
+    let address = listener.local_addr().map_err(unusable)?;
+    if command.is_empty() {
+        session.show(&Offered { address })?;
+        session.console().hint(&format!("That leads to port {port} of the copy of {vm}, until Ctrl-C."));
+    }
+    let mut command = std::pin::pin!(run_command(&command, address.port()));
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            ended = &mut command => return ended,
+            Ok((stream, _)) = listener.accept(), if connections.len() < ACCEPTED_MAX => {
+                connections.spawn(copy.clone().serve(stream, port));
+            }
+            Some(Ok(Err(refusal))) = connections.join_next(), if !connections.is_empty() => match refusal.class {
+                // The drill has ended.
+                Class::NotFound => return Err(refusal.into()),
+                _ => session.console().failure(&refusal),
+            },
+            () = tokio::time::sleep(TURN_PAUSE) => {}
+        }
+    }
+}
+
+/// Never ends without a command.
+async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
+    let Some((program, arguments)) = command.split_first() else { return std::future::pending().await };
+    let mut child = tokio::process::Command::new(program);
+    let status = child.args(arguments).env("LANDFALL_PORT", port.to_string()).kill_on_drop(true).status().await;
+    let status = status.map_err(|error| {
+        let message = format!("{} cannot be run: {error}", quoted(&program.to_string_lossy()));
+        Refusal::new(Class::Usage, "invalid_value", message).field("command").remedy("install it, or give its path")
+    })?;
+    Err(Ended::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
+}
+
+/// Whether `user` has typed the command, perhaps through `sudo`. Root could read the copy's disks anyway.
+fn is_caller(user: u32) -> bool {
+    let own = rustix::process::geteuid();
+    [0, own.as_raw()].contains(&user) || (own.is_root() && std::env::var("SUDO_UID") == Ok(user.to_string()))
+}
+
+impl Copy {
+    async fn ask(&self, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
+        self.client.send(Method::POST, &self.route, Some(&request), Patience::Quick).await?.shape()
+    }
+
+    async fn serve(self, mut stream: TcpStream, port: u16) -> Result<(), Refusal> {
+        match user_of(&stream).await {
+            Some(user) if is_caller(user) => _ = stream.set_nodelay(true),
+            Some(user) => {
+                let message = format!("a connection of the user {user} was closed: the port is yours alone");
+                return Err(Refusal::new(Class::Refused, "not_allowed", message));
+            }
+            None => return Ok(()),
+        }
+        let connection = loop {
+            match self.ask(ConnectionRequest::Open { port }).await {
+                Err(refusal) if refusal.code == TOO_MANY => tokio::time::sleep(TURN_PAUSE).await,
+                opened => break opened?.connection,
+            }
+        };
+        let (reading, writing) = stream.split();
+        let carried = tokio::try_join!(self.send(connection, reading), self.receive(connection, writing));
+        _ = self.ask(ConnectionRequest::Close { connection }).await;
+        carried.map(drop).or_else(|why| why.map_or(Ok(()), Err))
+    }
+
+    /// Fails without a refusal if the user's program has broken the connection.
+    async fn send(&self, connection: u64, mut reading: ReadHalf<'_>) -> Result<(), Option<Refusal>> {
+        let mut buffer = vec![0; PIECE_MAX];
+        let mut offset = 0;
+        loop {
+            let length = reading.read(&mut buffer).await.map_err(|_| None)?;
+            let mut rest = &buffer[..length];
+            loop {
+                let sent =
+                    self.ask(ConnectionRequest::Send { connection, offset, data: BASE64.encode(rest) }).await?.sent;
+                offset += sent;
+                rest = rest.get(sent as usize..).unwrap_or_default();
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            if length == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn receive(&self, connection: u64, mut writing: WriteHalf<'_>) -> Result<(), Option<Refusal>> {
+        let mut offset = 0;
+        loop {
+            let news = self.ask(ConnectionRequest::Receive { connection, offset }).await?;
+            let bytes = BASE64.decode(news.data.as_bytes()).map_err(|_| None)?;
+            offset += bytes.len() as u64;
+            writing.write_all(&bytes).await.map_err(|_| None)?;
+            if news.has_ended {
+                return writing.shutdown().await.map_err(|_| None);
+            }
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The connections of `site connect` to the copies of this node.
+
+use std::net::SocketAddrV4;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::connection::{PIECE_MAX, TOO_MANY};
+use landfall_proto::id::VmId;
+use landfall_proto::message::site::{ConnectionNews, ConnectionVerb};
+use landfall_proto::model::PromotionId;
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use super::{Network, QUEUE, TestNetworks, tcp};
+use crate::decide::failover::switch::Way;
+
+/// The most connections at a time. Each keeps up to two of the 32 requests between two nodes waiting.
+const CONNECTIONS_MAX: usize = 8;
+/// Their ports at this end: below those that a guest gives to its own connections.
+const PORTS: Range<u16> = 8_192..10_000;
+/// How long a request waits for the copy.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// How often a port is tried before the copy counts as silent.
+const TRIES: u32 = 10;
+/// A connection that no request has named for so long ends: the first if another one needs its place.
+const FORSAKEN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
+
+/// One connection. Each direction has the number of its bytes so far.
+pub(super) struct Connection {
+    number: u64,
+    pub(super) arrivals: mpsc::Sender<Vec<u8>>,
+    sending: tokio::sync::Mutex<(u64, WriteHalf<DuplexStream>)>,
+    receiving: tokio::sync::Mutex<(u64, ReadHalf<DuplexStream>)>,
+    named_at: Mutex<Instant>,
+}
+
+fn port_of(number: u64) -> u16 {
+    PORTS.start + (number % PORTS.len() as u64) as u16
+}
+
+fn broken() -> Refusal {
+    Refusal::new(Class::Failed, "connection_broken", "the connection to the copy is broken").remedy("connect again")
+}
+
+impl TestNetworks {
+    /// Does `verb` with the copy of `vm` in `drill`. A new connection gets the number `random`.
+    pub async fn connection(
+        &self,
+        drill: PromotionId,
+        vm: VmId,
+        verb: ConnectionVerb,
+        random: u64,
+    ) -> Result<ConnectionNews, Refusal> {
+        let network = self.0.lock().get(&drill).filter(|network| network.lock().plugged.contains(&vm)).cloned();
+        let network = network.ok_or_else(|| {
+            Refusal::new(Class::Refused, "not_on_test_network", "the copy is not on the test network")
+                .remedy("it needs a network adapter, and must run under libvirt; `landfall site status last` shows it")
+        })?;
+        let named = |number: u64| {
+            let found = network.lock().connections.get(&port_of(number)).filter(|one| one.number == number).cloned();
+            found.inspect(|one| *one.named_at.lock() = Instant::now()).ok_or_else(broken)
+        };
+        match verb {
+            ConnectionVerb::Try(port) => way(&network, vm, port).await.map(|_| ConnectionNews::default()),
+            ConnectionVerb::Open(port) => {
+                let way = way(&network, vm, port).await?;
+                open(&network, way, port, random)
+                    .map(|connection| ConnectionNews { connection, ..ConnectionNews::default() })
+            }
+            ConnectionVerb::Send(number, offset, bytes) => named(number)?.send(offset, &bytes).await,
+            ConnectionVerb::Receive(number, offset) => named(number)?.receive(offset).await,
+            ConnectionVerb::Close(number) => {
+                named(number).into_iter().for_each(|_| network.lock().close(port_of(number)));
+                Ok(ConnectionNews { connection: number, has_ended: true, ..ConnectionNews::default() })
+            }
+        }
+    }
+}
+
+impl Network {
+    fn close(&mut self, port: u16) {
+        self.connections.remove(&port);
+        self.switch.connect(port, None);
+    }
+}
+
+/// Finds the addresses between which `port` accepts a connection.
+async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refusal> {
+    let mut heard = network.lock().heard.subscribe();
+    network.lock().switch.doubt(vm, port);
+    let found = || network.lock().switch.way(vm, port);
+    for _ in 0..TRIES {
+        if found().is_none() {
+            let probes = network.lock().switch.probe(vm, &[port]);
+            network.lock().send(probes);
+        }
+        let answered = async { while found().is_none() && heard.changed().await.is_ok() {} };
+        _ = timeout(PATIENCE, answered).await;
+        match found() {
+            Some(way) if way.is_open => return Ok(way),
+            Some(way) => {
+                let message = format!("the copy refuses connections to {}:{port}", way.to);
+                return Err(Refusal::new(Class::Refused, "port_closed", message)
+                    .remedy("name a port that the guest listens at"));
+            }
+            None => {}
+        }
+    }
+    let message = format!("port {port} of the copy has not answered for {} s", (PATIENCE * TRIES).as_secs());
+    Err(Refusal::new(Class::Unreachable, "port_silent", message).remedy(
+        "the guest may still boot, or its firewall drops that; `landfall site status last` shows how far it is",
+    ))
+}
+
+fn open(shared: &Arc<Mutex<Network>>, way: Way, port: u16, mut number: u64) -> Result<u64, Refusal> {
+    let mut network = shared.lock();
+    let patience = if network.connections.len() < CONNECTIONS_MAX { FORSAKEN.1 } else { FORSAKEN.0 };
+    let forsaken = network.connections.iter().filter(|(_, one)| one.named_at.lock().elapsed() > patience);
+    forsaken.map(|(own, _)| *own).collect::<Vec<_>>().into_iter().for_each(|own| network.close(own));
+    if network.connections.len() >= CONNECTIONS_MAX {
+        let message = format!("{CONNECTIONS_MAX} connections to the copies of its host are open, which is the limit");
+        return Err(Refusal::new(Class::Refused, TOO_MANY, message).remedy("close one"));
+    }
+    // JSON's numbers are exact up to 53 bits.
+    number >>= 12;
+    while network.connections.contains_key(&port_of(number)) {
+        number += 1;
+    }
+    let (own, weak) = (port_of(number), Arc::downgrade(shared));
+    let send = move |packet: &[u8]| {
+        let Some(network) = weak.upgrade() else { return };
+        let network = network.lock();
+        network.send(Vec::from_iter(network.switch.send(way, packet)));
+    };
+    let (ours, theirs) = tokio::io::duplex(tcp::WINDOW);
+    let (arrivals, arrived) = mpsc::channel(QUEUE);
+    let ends = (SocketAddrV4::new(way.from, own), SocketAddrV4::new(way.to, port));
+    while network.tasks.try_join_next().is_some() {}
+    network.tasks.spawn(tcp::speak(ends, number, theirs, arrived, send));
+    network.switch.connect(own, Some((way, port)));
+    let (reading, writing) = tokio::io::split(ours);
+    let (sending, receiving) = ((0, writing).into(), (0, reading).into());
+    let connection = Connection { number, arrivals, sending, receiving, named_at: Instant::now().into() };
+    network.connections.insert(own, Arc::new(connection));
+    Ok(number)
+}
+
+impl Connection {
+    async fn send(&self, offset: u64, bytes: &[u8]) -> Result<ConnectionNews, Refusal> {
+        let (count, writing) = &mut *self.sending.lock().await;
+        let sent = match bytes {
+            _ if *count != offset => return Err(broken()),
+            [] => writing.shutdown().await.map(|()| 0),
+            _ => timeout(PATIENCE, writing.write(bytes)).await.unwrap_or(Ok(0)),
+        };
+        let sent = sent.map_err(|_| broken())? as u64;
+        *count += sent;
+        Ok(ConnectionNews { connection: self.number, sent, ..ConnectionNews::default() })
+    }
+
+    async fn receive(&self, offset: u64) -> Result<ConnectionNews, Refusal> {
+        let (count, reading) = &mut *self.receiving.lock().await;
+        if *count != offset {
+            return Err(broken());
+        }
+        let mut received = Vec::with_capacity(PIECE_MAX);
+        let has_ended = matches!(timeout(PATIENCE, reading.read_buf(&mut received)).await, Ok(Ok(0) | Err(_)));
+        *count += received.len() as u64;
+        Ok(ConnectionNews { connection: self.number, sent: 0, received, has_ended })
+    }
+}

@@ -1,0 +1,122 @@
+//! One TCP connection to a copy, spoken by the agent itself: the host's own network never sees a packet of a drill.
+
+use std::collections::VecDeque;
+use std::net::SocketAddrV4;
+use std::time::Duration;
+
+use smoltcp::iface::{Config, Interface, SocketSet};
+use smoltcp::phy::{self, DeviceCapabilities, Medium};
+use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
+use smoltcp::wire::{HardwareAddress, IpCidr};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+/// The bytes that wait in each direction.
+pub(super) const WINDOW: usize = 128 << 10;
+/// After so long without an answer the copy is gone.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// The packets that have come, and the way for those that go.
+struct Wire<F>(VecDeque<Vec<u8>>, F);
+struct Arrived(Vec<u8>);
+struct Leaving<'a, F>(&'a F);
+
+impl phy::RxToken for Arrived {
+    fn consume<R, T: FnOnce(&[u8]) -> R>(self, read: T) -> R {
+        read(&self.0)
+    }
+}
+
+impl<F: Fn(&[u8])> phy::TxToken for Leaving<'_, F> {
+    fn consume<R, T: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: T) -> R {
+        let mut packet = vec![0; length];
+        let filled = fill(&mut packet);
+        self.0(&packet);
+        filled
+    }
+}
+
+impl<F: Fn(&[u8])> phy::Device for Wire<F> {
+    type RxToken<'a>
+        = Arrived
+    where
+        F: 'a;
+    type TxToken<'a>
+        = Leaving<'a, F>
+    where
+        F: 'a;
+
+    fn receive(&mut self, _: smoltcp::time::Instant) -> Option<(Arrived, Leaving<'_, F>)> {
+        Some((Arrived(self.0.pop_front()?), Leaving(&self.1)))
+    }
+
+    fn transmit(&mut self, _: smoltcp::time::Instant) -> Option<Leaving<'_, F>> {
+        Some(Leaving(&self.1))
+    }
+
+    fn capabilities(&self) -> DeviceCapabilities {
+        let mut capabilities = DeviceCapabilities::default();
+        capabilities.medium = Medium::Ip;
+        capabilities.max_transmission_unit = 1500;
+        capabilities
+    }
+}
+
+/// Connects `from` to `to`, and passes bytes between the copy and `user` until both have ended, or no packets can arrive
+/// any more.
+pub(super) async fn speak(
+    (from, to): (SocketAddrV4, SocketAddrV4),
+    seed: u64,
+    user: DuplexStream,
+    mut arrivals: mpsc::Receiver<Vec<u8>>,
+    send: impl Fn(&[u8]),
+) {
+    let begun = Instant::now();
+    let now = || smoltcp::time::Instant::ZERO + begun.elapsed().into();
+    let mut wire = Wire(VecDeque::new(), send);
+    let mut config = Config::new(HardwareAddress::Ip);
+    config.random_seed = seed;
+    let mut interface = Interface::new(config, &mut wire, now());
+    interface.update_ip_addrs(|addresses| _ = addresses.push(IpCidr::new((*from.ip()).into(), 0)));
+    let mut socket = Socket::new(SocketBuffer::new(vec![0; WINDOW]), SocketBuffer::new(vec![0; WINDOW]));
+    socket.set_timeout(Some(SILENCE.into()));
+    socket.set_keep_alive(Some((SILENCE / 3).into()));
+    socket.set_nagle_enabled(false);
+    // It stays closed if that fails.
+    _ = socket.connect(interface.context(), to, from);
+    let mut sockets = SocketSet::new(Vec::new());
+    let handle = sockets.add(socket);
+    let (mut reading, mut writing) = tokio::io::split(user);
+    let mut buffer = vec![0; WINDOW];
+    loop {
+        interface.poll(now(), &mut wire, &mut sockets);
+        let pause = interface.poll_delay(now(), &sockets).map_or(SILENCE, Duration::from);
+        let socket: &mut Socket<'_> = sockets.get_mut(handle);
+        let received = socket.peek(WINDOW).map(<[u8]>::to_vec).unwrap_or_default();
+        if received.is_empty() && !socket.is_open() {
+            return;
+        }
+        if !socket.may_recv() && socket.state() != State::SynSent {
+            _ = writing.shutdown().await;
+        }
+        let room = if socket.may_send() { WINDOW - socket.send_queue() } else { 0 };
+        tokio::select! {
+            packet = arrivals.recv() => match packet {
+                Some(packet) => wire.0.push_back(packet),
+                None => break,
+            },
+            read = reading.read(&mut buffer[..room]), if room > 0 => match read {
+                Ok(length @ 1..) => _ = socket.send_slice(&buffer[..length]),
+                _ => socket.close(),
+            },
+            written = writing.write(&received), if !received.is_empty() => match written {
+                Ok(length) => _ = socket.recv(|_| (length, ())),
+                Err(_) => break,
+            },
+            () = sleep(pause) => {}
+        }
+    }
+    sockets.get_mut::<Socket<'_>>(handle).abort();
+    interface.poll(now(), &mut wire, &mut sockets);
+}

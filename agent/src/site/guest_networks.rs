@@ -1,0 +1,77 @@
+//! Each node at a VM's home commits what its guest has, so that the rules of the other site can translate it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::model::{GuestNetwork, Readdressing, SiteChange};
+use landfall_vm::launching::is_libvirt;
+use landfall_vm::service::{VmReport, VmState};
+use tokio::time::Instant;
+
+use super::{commit, minutes};
+use crate::decide::vms::verb::HISTORY_SINCE;
+use crate::node::Node;
+
+/// How often it is looked for a guest that is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// After so many questions in a row without an answer, a guest has no agent. Before that it may boot, or be frozen.
+const SILENCES: u32 = 3;
+
+/// How a running guest was asked.
+struct Asked {
+    due: Instant,
+    /// Since the last answer that was news. It is asked ever more rarely, and at least hourly.
+    count: u32,
+    silences: u32,
+}
+
+/// Asks the guests of the VMs that this node sends.
+pub(super) async fn learn(node: &Node) {
+    drop(node.consensus.watch_state().wait_for(|state| state.level >= HISTORY_SINCE).await);
+    let mut rhythm = node.rhythm(CHECK_INTERVAL);
+    let mut asked = BTreeMap::<(VmId, u64), Asked>::new();
+    loop {
+        rhythm.tick().await;
+        let (state, Some(reports)) = (node.state(), node.vms.vms()) else { continue };
+        let is_asked = |report: &&VmReport| {
+            let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
+            let runs = report.state == VmState::Running && is_libvirt(&report.vm.launch.command);
+            is_sent && runs && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
+        };
+        let mut before = std::mem::take(&mut asked);
+        for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
+            let mut one = before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0 });
+            if one.due <= Instant::now() {
+                ask(node, run.0, &mut one).await;
+                one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
+                one.count += 1;
+            }
+            asked.insert(run, one);
+        }
+    }
+}
+
+async fn ask(node: &Node, vm: VmId, asked: &mut Asked) -> Option<()> {
+    let found = node.vms.service().ok()?.guest_network(vm).await.ok()??;
+    let state = node.state();
+    let known = state.site.guest_networks.get(&vm);
+    let is_silent =
+        found.adapters.is_empty() && matches!(found.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
+    asked.silences = if is_silent { asked.silences.saturating_add(1) } else { 0 };
+    if (1..SILENCES).contains(&asked.silences) {
+        asked.count = 0;
+        return None;
+    }
+    // What it had stays until it has something else.
+    let found = match known.filter(|_| found.adapters.is_empty()) {
+        Some(known) => GuestNetwork { adapters: known.adapters.clone(), ..found },
+        None => found,
+    };
+    if known == Some(&found) {
+        return None;
+    }
+    asked.count = 0;
+    commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, found)])).await.ok()
+}

@@ -1,0 +1,181 @@
+//! What runs in a guest to read or set its addresses, and the reading of what it prints.
+
+use std::net::IpAddr;
+
+use landfall_proto::model::{Adapter, Addresses, Family, GuestAdapter, HostAddress};
+
+/// The functions for Linux. Only addresses and hardware addresses are put into their calls.
+const SCRIPT: &str = include_str!("network.sh");
+/// The script's exit code while the guest is still configuring its network.
+pub(super) const NOT_YET: i64 = 75;
+
+/// A row of `virsh domifaddr --full`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Interface {
+    pub name: String,
+    pub mac: String,
+    pub address: Option<HostAddress>,
+}
+
+/// The rows of that table. A name may have spaces.
+pub(super) fn interfaces(table: &str) -> Vec<Interface> {
+    let row = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [name @ .., mac, _, address] = &words[..] else { return None };
+        Some(Interface { name: name.join(" "), mac: mac.to_ascii_lowercase(), address: address.parse().ok() })
+    };
+    table.lines().filter_map(row).collect()
+}
+
+/// By what `virsh guestinfo --os` prints.
+pub(super) fn is_windows(system: &str) -> bool {
+    system.lines().any(|line| line.starts_with("os.id") && line.trim_end().ends_with("mswindows"))
+}
+
+fn word<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+    format!("'{}'", values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" "))
+}
+
+fn mac_of(adapter: &Adapter) -> String {
+    word([adapter.mac.replace(|letter: char| !letter.is_ascii_hexdigit() && letter != ':', "")])
+}
+
+pub(super) fn script_that_reads(adapters: &[Adapter]) -> String {
+    format!("{SCRIPT}\nreport {} </dev/null\n", adapters.iter().map(mac_of).collect::<Vec<_>>().join(" "))
+}
+
+/// If it `is_late`, the guest's own configuration is not waited for.
+pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
+    let given = || adapters.iter().filter(|adapter| !adapter.network.is_empty());
+    let give = |adapter: &Adapter| {
+        let Addresses { addresses, gateways, dns } = &adapter.network;
+        format!("give {} {} {} {} || failed=1\n", mac_of(adapter), word(addresses), word(gateways), word(dns))
+    };
+    let wait = if is_late { String::new() } else { format!("! is_starting || exit {NOT_YET}\n") };
+    let servers = word(given().flat_map(|adapter| &adapter.network.dns));
+    let gives: String = given().map(give).collect();
+    // In braces, the shell has read all before a program could read its input.
+    format!("{SCRIPT}\n{{\n{wait}failed=0\nask_servers {servers}\n{gives}exit $failed\n}} </dev/null\n")
+}
+
+/// The arguments of each call of `netsh`. It cannot set name servers for one boot alone.
+pub(super) fn netsh(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
+    let mut calls = Vec::new();
+    for adapter in adapters {
+        let Some(Interface { name, .. }) = found.iter().find(|one| one.mac == adapter.mac) else { continue };
+        let mut call = |verb: &str, more: String| {
+            let words = ["interface"].into_iter().chain(verb.split(' ')).chain([name.as_str()]);
+            calls.push(words.chain(more.split(' ')).chain(["store=active"]).map(str::to_owned).collect());
+        };
+        let (v4, v6) = (adapter.network.of(Family::Ipv4), adapter.network.of(Family::Ipv6));
+        let gateway = v4.gateways.first().map_or("none".to_owned(), ToString::to_string);
+        for (number, address) in v4.addresses.iter().enumerate() {
+            match number {
+                0 => call("ipv4 set address", format!("source=static address={address} gateway={gateway}")),
+                _ => call("ipv4 add address", format!("address={address}")),
+            }
+        }
+        v6.addresses.iter().for_each(|address| call("ipv6 add address", format!("address={address}")));
+        v6.gateways.iter().for_each(|gateway| call("ipv6 add route ::/0", format!("nexthop={gateway}")));
+    }
+    calls
+}
+
+/// Whether an address leads beyond its own link.
+pub(super) fn is_global(address: &HostAddress) -> bool {
+    match address.ip() {
+        IpAddr::V4(address) => !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_unicast_link_local(),
+    }
+}
+
+/// What the function `report` has printed.
+pub(super) fn reported(output: &str) -> Vec<GuestAdapter> {
+    let (mut adapters, mut servers) = (Vec::<GuestAdapter>::new(), Vec::<IpAddr>::new());
+    for line in output.lines() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let after = |keys: &[&str]| words.windows(2).find(|pair| keys.contains(&pair[0])).map_or("", |pair| pair[1]);
+        match (&words[..], adapters.last_mut()) {
+            (["adapter", mac], _) => adapters.push(GuestAdapter { mac: (*mac).to_owned(), ..GuestAdapter::default() }),
+            (["nameserver", server, ..], _) => servers.extend(server.parse::<IpAddr>()),
+            (["default", ..], Some(adapter)) => {
+                let gateway = after(&["via"]).parse::<IpAddr>().ok();
+                [&mut adapter.fixed, &mut adapter.leased].into_iter().for_each(|all| all.gateways.extend(gateway));
+            }
+            (_, Some(adapter)) => match after(&["inet", "inet6"]).parse::<HostAddress>().ok().filter(is_global) {
+                Some(address) if !words.contains(&"dynamic") => adapter.fixed.addresses.push(address),
+                Some(address) if address.family() == Family::Ipv4 => adapter.leased.addresses.push(address),
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+    servers.truncate(16);
+    adapters.truncate(16);
+    for all in adapters.iter_mut().flat_map(|adapter| [&mut adapter.fixed, &mut adapter.leased]) {
+        all.dns.clone_from(&servers);
+    }
+    adapters
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::model::{AdapterKind, GuestNetwork, Readdressing};
+
+    use super::*;
+
+    const REPORT: &str = "adapter 52:54:00:aa:bb:01
+2: eth0    inet 10.1.0.5/24 brd 10.1.0.255 scope global eth0\\       valid_lft forever preferred_lft forever
+2: eth0    inet6 fd00:1::5/64 scope global \\       valid_lft forever preferred_lft forever
+2: eth0    inet6 2001:db8::5054:ff:feaa:bb01/64 scope global dynamic mngtmpaddr \\       valid_lft 86000sec
+2: eth0    inet6 fe80::5054:ff:feaa:bb01/64 scope link \\       valid_lft forever preferred_lft forever
+default via 10.1.0.1 onlink
+default via fe80::1 metric 1024 pref medium
+adapter 52:54:00:aa:bb:02
+3: eth1    inet 10.2.0.77/23 brd 10.2.1.255 scope global dynamic eth1\\       valid_lft 3000sec
+nameserver 127.0.0.53
+nameserver 10.1.0.53
+";
+
+    fn read(output: &str) -> Vec<GuestAdapter> {
+        GuestNetwork { readdressing: Readdressing::ByAgent, adapters: reported(output) }.bounded().adapters
+    }
+
+    #[test]
+    fn fixed_addresses_are_told_from_leased_ones() {
+        let all =
+            |one: &Addresses| [word(&one.addresses), word(&one.gateways), word(&one.dns)].join("|").replace('\'', "");
+        let found: Vec<_> = read(REPORT).iter().map(|one| [all(&one.fixed), all(&one.leased)]).collect();
+        let fixed = "10.1.0.5/24 fd00:1::5/64|10.1.0.1 fe80::1|10.1.0.53";
+        assert_eq!(found, [[fixed, "||"], ["||", "10.2.0.77/23||10.1.0.53"]]);
+    }
+
+    #[test]
+    fn no_report_of_a_guest_gives_addresses_that_do_not_fit() {
+        let random = landfall_kit::sim::SeededRandom::new(landfall_kit::seed());
+        for _ in 0..landfall_kit::rounds(2_000, 200_000) {
+            let mut bytes = REPORT.as_bytes().to_vec();
+            for [from, to] in [(); 8].map(|()| [(); 2].map(|()| usize::from(u16::from_le_bytes(random.bytes())))) {
+                bytes[to % REPORT.len()] = bytes[from % REPORT.len()];
+            }
+            let text = String::from_utf8_lossy(&bytes);
+            assert!(read(&text).iter().all(|one| one.fixed.check().is_ok() && one.leased.check().is_ok()), "{text}");
+            assert!(interfaces(&text).len() <= text.lines().count());
+        }
+    }
+
+    #[test]
+    fn windows_is_given_its_addresses_for_this_boot_under_its_own_name_of_the_adapter() {
+        let network = read(REPORT)[0].fixed.clone();
+        let mac = "52:54:00:aa:bb:01".to_owned();
+        let adapter = Adapter { name: "net0".to_owned(), kind: AdapterKind::Synthetic, mac, network };
+        let calls = netsh(&[adapter], &interfaces(" Ethernet 2 52:54:00:AA:BB:01 N/A N/A"));
+        let expected = [
+            "interface|ipv4|set|address|Ethernet 2|source=static|address=10.1.0.5/24|gateway=10.1.0.1|store=active",
+            "interface|ipv6|add|address|Ethernet 2|address=fd00:1::5/64|store=active",
+            "interface|ipv6|add|route|::/0|Ethernet 2|nexthop=fe80::1|store=active",
+        ];
+        assert_eq!(calls.iter().map(|call| call.join("|")).collect::<Vec<_>>(), expected);
+        assert!(is_windows("os.id               : mswindows\n") && !is_windows("os.id : debian"));
+    }
+}

@@ -1,0 +1,259 @@
+//! The operator's own programs for site runs. The agent lists them; the VM service runs them, since it has no sandbox.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use landfall_proto::model::{StepFile, StepOutcome};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::pipe;
+use tokio::time::{Instant, sleep};
+
+use crate::config::NodeFile;
+
+/// How the files end that editors and package tools leave behind.
+const LEFTOVERS: [&str; 10] =
+    ["~", ".bak", ".orig", ".swp", ".disabled", ".dpkg-old", ".dpkg-dist", ".dpkg-new", ".rpmsave", ".rpmnew"];
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// One run of one step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepCall {
+    /// The name of its file.
+    pub name: String,
+    /// The moment, and the kind of run.
+    pub arguments: [String; 2],
+    /// Its standard input.
+    pub input: String,
+    /// How long it may take.
+    pub limit: Duration,
+}
+
+/// The steps in `folder`, in the order of their names. Blocks.
+pub fn list(folder: &Path) -> Vec<StepFile> {
+    let unusable = |why: String, remedy: &str| {
+        let fault = Some(unusable(format!("{} {why}", quoted(&folder.to_string_lossy())), remedy));
+        vec![StepFile { name: ".".to_owned(), hash: [0; 32], fault }]
+    };
+    let mut names: Vec<String> = match fs::read_dir(folder) {
+        Ok(entries) => entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        Err(error) => return unusable(format!("cannot be read: {error}"), "make it a folder that root can read"),
+    };
+    names.retain(|name| !name.starts_with('.') && !LEFTOVERS.iter().any(|end| name.ends_with(end)));
+    names.sort();
+    let steps: Vec<StepFile> = names.into_iter().filter_map(|name| inspect(folder, name)).collect();
+    if steps.len() > StepOutcome::STEPS_MAX {
+        return unusable(format!("has {} steps", steps.len()), &format!("keep at most {}", StepOutcome::STEPS_MAX));
+    }
+    steps
+}
+
+fn unusable(message: String, remedy: &str) -> Refusal {
+    Refusal::new(Class::Refused, "step_unusable", message).remedy(remedy)
+}
+
+/// `None` for what is no program, such as a README or a key.
+fn inspect(folder: &Path, name: String) -> Option<StepFile> {
+    let file = folder.join(&name);
+    let shown = quoted(&file.to_string_lossy());
+    let found = fs::metadata(&file);
+    if found.as_ref().is_ok_and(|found| !found.is_file()) {
+        return None;
+    }
+    let is_executable = found.is_ok_and(|found| found.mode() & 0o100 != 0);
+    let (hash, fault) = match fs::read(&file) {
+        Ok(content) if !is_executable && !content.starts_with(b"#!") => return None,
+        Ok(content) => {
+            let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
+            let fault = if !is_executable {
+                Some(unusable(format!("{shown} is not executable"), &format!("`chmod +x {shown}`")))
+            } else if first.starts_with(b"#!") && first.ends_with(b"\r") {
+                Some(unusable(format!("{shown} has the line ends of Windows"), &format!("`sed -i 's/\\r$//' {shown}`")))
+            } else {
+                open_to_others(&file).map(|open| {
+                    let open = quoted(&open.to_string_lossy());
+                    let message = format!("{open} can be changed by another user than root");
+                    unusable(message, &format!("`chown root {open}; chmod go-w {open}`"))
+                })
+            };
+            (blake3::hash(&content).into(), fault)
+        }
+        Err(error) => ([0; 32], Some(unusable(format!("{shown} cannot be read: {error}"), "mend it, or remove it"))),
+    };
+    Some(StepFile { name, hash, fault })
+}
+
+/// The file, or a folder above it or above its link, that another user can change.
+fn open_to_others(file: &Path) -> Option<PathBuf> {
+    let own = rustix::process::geteuid().as_raw();
+    let is_open = |path: &&Path| {
+        fs::metadata(path).is_ok_and(|found| {
+            // In a sticky folder others can add files, but replace none.
+            let is_guarded = found.is_dir() && found.mode() & 0o1000 != 0 && file.parent() != Some(path);
+            ![0, own].contains(&found.uid()) || (found.mode() & 0o022 != 0 && !is_guarded)
+        })
+    };
+    let real = crate::site::real(file);
+    file.ancestors().chain(real.ancestors()).find(is_open).map(Path::to_owned)
+}
+
+/// Where a VM service finds its node's steps, and where they find the agent.
+#[derive(Clone, Debug)]
+pub(crate) struct Steps {
+    node_file: PathBuf,
+    folder: PathBuf,
+    socket: PathBuf,
+}
+
+/// Kills all that a step has started, unless the step has ended by itself.
+struct Group(Option<Pid>);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        self.0.into_iter().for_each(|group| _ = kill_process_group(group, Signal::KILL));
+    }
+}
+
+impl Steps {
+    /// By the node's file.
+    pub(crate) fn of(node_file: &Path) -> Option<Self> {
+        let NodeFile { steps, config, .. } = NodeFile::load(node_file).ok()?;
+        Some(Self { node_file: node_file.to_owned(), folder: steps?, socket: config.socket })
+    }
+
+    /// Runs a step to its end, or to its limit.
+    pub(crate) async fn run(self, call: &StepCall) -> StepOutcome {
+        let begun = Instant::now();
+        let mut output = Vec::new();
+        // An agent may have begun with a newer file than this service.
+        let ended = Self::of(&self.node_file).unwrap_or(self).start_and_wait(call, &mut output).await;
+        let mut output = String::from_utf8_lossy(&output).into_owned();
+        if let Err(why) = &ended {
+            output += &format!("\n{why}");
+        }
+        let millis = begun.elapsed().as_millis() as u64;
+        let mut outcome = StepOutcome { name: call.name.clone(), code: ended.ok(), millis, output };
+        outcome.shorten(StepOutcome::OUTPUT_MAX);
+        outcome
+    }
+
+    async fn start_and_wait(&self, call: &StepCall, output: &mut Vec<u8>) -> Result<i32, String> {
+        let folder = self.folder.clone();
+        let steps = crate::aside::aside(move || list(&folder)).await.unwrap_or_default();
+        let step = steps.into_iter().find(|step| step.name == call.name).ok_or("it is gone")?;
+        if let Some(Refusal { message, remedy, .. }) = step.fault {
+            return Err(format!("{message}: {}", remedy.unwrap_or_default()));
+        }
+        let failed = |error: std::io::Error| format!("it cannot be run: {error}");
+        let (mut child, mut printed) = self.start(call).map_err(failed)?;
+        let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+        let input = child.stdin.take();
+        let mut keep = |bytes: &[u8]| {
+            output.extend(bytes);
+            output.drain(..output.len().saturating_sub(StepOutcome::OUTPUT_MAX));
+        };
+        let mut buffer = vec![0; 1 << 16];
+        let talk = async {
+            let write = async { input?.write_all(call.input.as_bytes()).await.ok() };
+            let read = async {
+                while let Ok(length @ 1..) = printed.read(&mut buffer).await {
+                    keep(&buffer[..length]);
+                }
+            };
+            tokio::join!(write, read);
+            std::future::pending().await
+        };
+        let status = tokio::select! {
+            status = child.wait() => status.map_err(failed)?,
+            () = sleep(call.limit) => return Err(format!("it was ended after {} s", call.limit.as_secs())),
+            never = talk => never,
+        };
+        group.0 = None;
+        // Not to the end: a program that it has left running may keep the pipe open.
+        if let Ok(length) = rustix::io::read(&printed, &mut buffer[..]) {
+            keep(&buffer[..length]);
+        }
+        status.code().ok_or_else(|| format!("it was ended ({status})"))
+    }
+
+    fn start(&self, call: &StepCall) -> std::io::Result<(tokio::process::Child, pipe::Receiver)> {
+        let (printing, printed) = pipe::pipe()?;
+        let printing = printing.into_blocking_fd()?;
+        // So that a step finds `landfall`, wherever that is installed.
+        let program = std::env::current_exe()?;
+        let path = format!("{}:{PATH}", program.parent().unwrap_or(&program).display());
+        let mut command = tokio::process::Command::new(self.folder.join(&call.name));
+        command.args(&call.arguments).current_dir(&self.folder).process_group(0).kill_on_drop(true);
+        command.env_clear().env("PATH", path).env("LANDFALL_SOCKET", &self.socket);
+        command.stdin(Stdio::piped()).stdout(printing.try_clone()?).stderr(printing);
+        Ok((command.spawn()?, printed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_step_ends_at_its_limit_with_all_that_it_has_started() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        // A link, since a file that was just written may be open in a process that another test is starting.
+        std::os::unix::fs::symlink("/bin/sh", folder.path().join("shell")).unwrap();
+        let steps = Steps { node_file: PathBuf::new(), folder: folder.path().to_owned(), socket: PathBuf::new() };
+        let run = async |script: &str, seconds| {
+            let (arguments, limit) = (["-c", script].map(str::to_owned), Duration::from_secs(seconds));
+            steps.clone().run(&StepCall { name: "shell".to_owned(), arguments, input: "told".to_owned(), limit }).await
+        };
+        let chatty = run("yes | head -c 1000000; cat >&2; exit 3", 600).await;
+        assert!(
+            chatty.code == Some(3)
+                && chatty.output.ends_with("y\ntold")
+                && chatty.output.len() == StepOutcome::OUTPUT_MAX
+        );
+        let hung = run("sleep 600 & echo $!; wait", 1).await;
+        assert!(hung.code.is_none() && hung.output.ends_with("it was ended after 1 s"), "{hung:?}");
+        let state = format!("/proc/{}/stat", hung.output.lines().next().unwrap());
+        while fs::read_to_string(&state).is_ok_and(|state| state.contains("(sleep) S")) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[test]
+    fn what_is_no_program_is_passed_over_and_what_others_can_change_is_named() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let files = [
+            ("20-b", "#!/bin/sh\n", 0o755, Some("")),
+            ("10-a", "#!/bin/sh\n", 0o644, Some("not executable")),
+            ("30-c", "#!/bin/sh\r\n", 0o755, Some("Windows")),
+            ("40-d", "#!/bin/sh\n", 0o775, Some("another user")),
+            ("20-b~", "#!/bin/sh\n", 0o755, None),
+            ("README", "Steps\n", 0o644, None),
+        ];
+        for (name, content, mode, _) in files {
+            fs::write(folder.path().join(name), content).unwrap();
+            fs::set_permissions(folder.path().join(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let steps = list(folder.path());
+        assert!(steps.iter().map(|step| &step.name).eq(["10-a", "20-b", "30-c", "40-d"]), "{steps:?}");
+        for step in steps {
+            let (.., said) = files.iter().find(|file| file.0 == step.name).unwrap();
+            let message = step.fault.map(|fault| fault.message).unwrap_or_default();
+            assert!(message.contains(said.unwrap()) && message.is_empty() == (step.name == "20-b"), "{message}");
+        }
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o1777)).unwrap();
+        assert!(list(folder.path())[1].fault.is_some());
+        assert_eq!(list(&folder.path().join("none")), []);
+    }
+}

@@ -1,0 +1,55 @@
+//! What has come of the operator's steps in the latest runs.
+
+use landfall_proto::model::{Moment, StepOutcome};
+
+use super::{SiteState, State};
+use crate::limits;
+
+impl SiteState {
+    /// What has come of the steps of a run, in the order of its moments.
+    pub fn steps_of(&self, run: u64) -> impl Iterator<Item = (Moment, &[StepOutcome])> {
+        self.steps.range((run, Moment::Begin)..=(run, Moment::End)).map(|((_, moment), all)| (*moment, &all[..]))
+    }
+
+    /// Whether the steps of a run have run at `moment`.
+    pub fn has_stepped(&self, run: u64, moment: Moment) -> bool {
+        self.steps.contains(&(run, moment))
+    }
+
+    /// Whether a run has steps that have begun, and not ended.
+    pub fn awaits_steps(&self, run: u64) -> bool {
+        self.has_stepped(run, Moment::Begin) && !self.has_stepped(run, Moment::End)
+    }
+
+    pub(super) fn forget_steps(&mut self, run: u64) {
+        let moments: Vec<Moment> = self.steps_of(run).map(|(moment, _)| moment).collect();
+        moments.into_iter().for_each(|moment| drop(self.steps.take(&(run, moment))));
+    }
+}
+
+impl State {
+    /// The first outcome counts. A failure becomes the fault of its VM, or of the run.
+    pub(super) fn record_steps(&mut self, number: u64, moment: Moment, outcomes: &[StepOutcome]) {
+        if !self.site.runs.contains(&number) || self.site.has_stepped(number, moment) {
+            return;
+        }
+        let mut outcomes: Vec<StepOutcome> = outcomes.iter().take(StepOutcome::STEPS_MAX).cloned().collect();
+        let share = StepOutcome::OUTPUT_MAX / outcomes.len().max(1);
+        outcomes.iter_mut().for_each(|outcome| outcome.shorten(share));
+        let fault = outcomes.iter().find_map(|outcome| outcome.fault(moment));
+        let run = self.site.runs.edit(&number).filter(|run| run.ended_at.is_none() && !run.cancelled);
+        let place = run.and_then(|run| match moment {
+            Moment::VmReady(vm) => run.vms.iter_mut().find(|row| row.vm == vm).map(|row| &mut row.progress.fault),
+            Moment::Begin | Moment::End => Some(&mut run.fault),
+        });
+        if let Some(place) = place {
+            *place = place.take().or(fault);
+        }
+        self.site.steps.put((number, moment), outcomes);
+        if self.site.steps.len() > limits::STEP_MOMENTS {
+            let has_ended = |run: &u64| self.site.runs.get(run).is_none_or(|run| run.ended_at.is_some());
+            let oldest = self.site.steps.keys().map(|(run, _)| *run).find(has_ended);
+            oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
+        }
+    }
+}
