@@ -43,8 +43,8 @@ fn a_failing_step_refuses_a_move_but_holds_up_no_failover_and_runs_again_after_a
     let (r1, p1, scratch) = (r.first(), p.first(), tempfile::tempdir().unwrap());
     let folder = scratch.path();
     let at = |moment: &str, script: &str| fs::write(folder.join(moment), script).unwrap();
-    let described = make(p1, ("web", GUEST), &[]).join("vm.toml");
-    fs::write(&described, fs::read_to_string(&described).unwrap().replace("\"web\"", &format!("'{NAME}'"))).unwrap();
+    make(p1, (NAME, GUEST), &[]);
+    eventually(LONG, "the guest", || running(&p, GUEST) == 1);
     until(p1, &["site", "status"], "the VM", |site| site["unprotected"][0]["name"] == NAME);
     p1.cli(["site", "protect"]);
     are_sent(r1, 1);

@@ -11,7 +11,7 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::{Value, json};
 
 use crate::guest::{PACKAGES, System};
-use crate::machine::{Disk, Machine, path, xml};
+use crate::machine::{Disk, Machine, path, uuid, xml};
 use crate::site::{Host, Site, Users, outcome};
 use crate::site_with;
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP};
@@ -189,6 +189,21 @@ fn connect(host: &Host, node: &Node) {
     assert_eq!(node.try_cli(["site", "connect", "web", "81"]).unwrap_err().code, "port_closed");
 }
 
+/// With the copy off, its port of loopback is free for the next connection.
+fn only_qemus_user_gets_the_cable(site: &Site) {
+    let host = site.hosts()[1..].iter().find(|host| !host.virsh(&["list", "--uuid"]).is_empty()).unwrap();
+    let copy = host.virsh(&["list", "--uuid"]);
+    let described = host.virsh(&["dumpxml", &copy]);
+    let port = described.split_once("<source address='127.0.0.1' port='").unwrap().1.split('\'').next().unwrap();
+    host.virsh(&["destroy", &copy]);
+    let holds = |user: &str, seconds: &str| {
+        let (user, listen) = (format!("--reuid={user}"), format!("cat </dev/tcp/127.0.0.1/{port} >/dev/null"));
+        let ended = host.command("setpriv").args([&user, "timeout", seconds, "bash", "-c", &listen]).status();
+        ended.unwrap().code() == Some(124)
+    };
+    assert!(!holds("1234", "100") && holds("65534", "2"));
+}
+
 #[test]
 fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_another_subnet() {
     let test = "the service is back";
@@ -207,7 +222,21 @@ fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_
     story.r.nodes().iter().for_each(Node::restart_agent);
     let r1 = story.r.first();
     eventually(LONG, "the copy to answer", || r1.call(["site", "connect", "web", "80", "--", "true"]).code == Some(0));
+    only_qemus_user_gets_the_cable(&site);
     story.go_away_and_home(|host| assert!(in_guest(host, "ip route").contains("default via 192.168.90.9")));
+
+    // A guest that hangs is given up in time, and then libvirt answers others again.
+    let home = &site.hosts()[0];
+    home.virsh(&[
+        "qemu-agent-command",
+        "web",
+        r#"{"execute":"guest-exec","arguments":{"path":"sh","arg":["-c","sleep 1; killall -STOP qemu-ga"]}}"#,
+    ]);
+    let socket = landfall_vm::attach::service_socket(&site.shared("vms-p1"));
+    let route = format!("http://localhost/v1/vms/{}/network", uuid("web"));
+    eventually(LONG, "the agent to be given up", || {
+        home.run("curl", &["-sS", "-m", "100", "--unix-socket", path(&socket), &route]).contains("NoAgent")
+    });
 }
 
 #[test]

@@ -7,6 +7,7 @@ use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::model::{CapAddress, Command, HostAddress, IpAddr, Member, TicketKind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{cap_address, rotating};
 use crate::cluster::membership::{join, readdressing, rollback};
@@ -327,4 +328,26 @@ pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refu
     }
     node.proposer.commit(Command::RevokeTicket(id.0)).await?;
     Ok(TokenRevoked { id })
+}
+
+/// How long `cluster init` and `cluster join` wait until the node sees itself as a member under an owner.
+const SETTLE: Duration = Duration::from_secs(15);
+/// How often it polls meanwhile.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The status once an owner is known and gossip sees a majority, or the current status after a timeout.
+pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal> {
+    let deadline = Instant::now() + SETTLE;
+    let mut states = node.consensus.watch_state();
+    let known = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
+    drop(timeout(SETTLE, known).await);
+    let mut consensus = node.consensus.watch_status();
+    drop(tokio::time::timeout_at(deadline, consensus.wait_for(|status| status.leader.is_some())).await);
+    loop {
+        let seen = status(node)?;
+        if (seen.quorate && seen.owner.is_some()) || Instant::now() >= deadline {
+            return Ok(seen);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
 }

@@ -30,11 +30,9 @@ use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::Agent;
 use crate::keep::replicas::{files, stored};
-use crate::member::Membership;
 use crate::node::disk_formats;
 use crate::vms::actions::{
     adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
@@ -74,11 +72,6 @@ use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
-/// How long `cluster init` and `cluster join` wait until the node sees itself as a member under an owner.
-const SETTLE: std::time::Duration = std::time::Duration::from_secs(15);
-/// How often it polls meanwhile.
-const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-
 impl Agent {
     fn parts(&self) -> Result<Parts, Refusal> {
         Ok(self.member()?.control.clone())
@@ -90,24 +83,6 @@ impl Agent {
             let Parts { node, replicas, .. } = membership.control.clone();
             node.tasks.clone().spawn(files::measure(node.clone(), replicas.clone()));
             node.tasks.clone().spawn(stored::write_names(node, replicas));
-        }
-    }
-
-    /// The status once an owner is known and gossip sees a majority, or the current status after a timeout.
-    async fn formed_status(&self, membership: &Membership) -> Result<ClusterStatus, Refusal> {
-        let node = &membership.control.node;
-        let deadline = Instant::now() + SETTLE;
-        let mut states = node.consensus.watch_state();
-        let known = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
-        drop(timeout(SETTLE, known).await);
-        let mut status = node.consensus.watch_status();
-        drop(tokio::time::timeout_at(deadline, status.wait_for(|status| status.leader.is_some())).await);
-        loop {
-            let seen = clusters::status(node)?;
-            if (seen.quorate && seen.owner.is_some()) || Instant::now() >= deadline {
-                return Ok(seen);
-            }
-            sleep(CHECK_INTERVAL).await;
         }
     }
 }
@@ -131,7 +106,7 @@ impl Operations for Agent {
         self.found(name, self.connection_point(cap)?, address).await?;
         self.name_replicas();
         let membership = self.member()?;
-        self.formed_status(&membership).await?;
+        clusters::formed_status(&membership.control.node).await?;
         time_zone::adopt(&membership.control.node).await;
         clusters::status(&membership.control.node)
     }
@@ -139,7 +114,7 @@ impl Operations for Agent {
     async fn cluster_join(&self, request: ClusterJoin) -> Result<ClusterStatus, Refusal> {
         self.join(&request.token).await?;
         self.name_replicas();
-        self.formed_status(self.member()?.as_ref()).await
+        clusters::formed_status(&self.member()?.control.node).await
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus, Refusal> {

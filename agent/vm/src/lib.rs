@@ -22,6 +22,7 @@ pub mod service;
 pub mod site;
 pub mod standstill;
 pub mod steps;
+mod terms;
 pub(crate) mod vm_path;
 mod xml;
 

@@ -87,15 +87,15 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             ended = &mut command => return ended,
-            Ok((stream, _)) = listener.accept(), if connections.len() < ACCEPTED_MAX => {
-                connections.spawn(copy.clone().serve(stream, port));
+            accepted = listener.accept(), if connections.len() < ACCEPTED_MAX => {
+                connections.spawn(copy.clone().serve(accepted.map_err(unusable)?.0, port));
             }
-            Some(Ok(Err(refusal))) = connections.join_next(), if !connections.is_empty() => match refusal.class {
+            Some(ended) = connections.join_next() => match ended {
                 // The drill has ended.
-                Class::NotFound => return Err(refusal.into()),
-                _ => session.console().failure(&refusal),
+                Ok(Err(refusal)) if refusal.class == Class::NotFound => return Err(refusal.into()),
+                Ok(Err(refusal)) => session.console().failure(&refusal),
+                _ => {}
             },
-            () = tokio::time::sleep(TURN_PAUSE) => {}
         }
     }
 }
