@@ -52,7 +52,12 @@ fn left(host: &Host) -> (usize, bool) {
     };
     let nodes = ask("query-named-block-nodes");
     let bitmaps = nodes.iter().flat_map(|node| node["dirty-bitmaps"].as_array()).flatten();
-    (bitmaps.filter(|bitmap| bitmap["persistent"] == false).count(), !ask("query-block-exports").is_empty())
+    // libvirt leaves one of its own after a copy or a commit.
+    let is_ours = |bitmap: &&Value| bitmap["name"].as_str().is_some_and(|name| name.starts_with("landfall-"));
+    (
+        bitmaps.filter(is_ours).filter(|bitmap| bitmap["persistent"] == false).count(),
+        !ask("query-block-exports").is_empty(),
+    )
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

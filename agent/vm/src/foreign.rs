@@ -5,13 +5,15 @@
 //! system carries locks. Without privileges only this user's processes are seen.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use landfall_proto::{Class, Code, Refusal};
 
-use crate::processes::{Process, Processes};
+use crate::processes::{Process, Processes, Shared};
 
 /// A file, whatever it is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,26 +47,23 @@ pub(crate) struct Holder {
 pub(crate) type Holders = BTreeMap<FileId, Vec<Holder>>;
 
 /// Who has one of `files` open for writing, this process excepted.
-pub(crate) fn writers(files: &BTreeSet<FileId>, processes: &Processes) -> Holders {
+pub(crate) fn writers(files: &BTreeSet<FileId>) -> Holders {
+    static WRITABLE: Shared<Arc<[Writable]>> = Shared::new();
     let mut found = Holders::new();
     if files.is_empty() {
         return found;
     }
     let inodes: BTreeSet<u64> = files.iter().map(|file| file.inode).collect();
-    let own = std::process::id() as i32;
-    for process in processes.iter().filter(|process| process.alive && process.pid != own) {
-        let Ok(descriptors) = fs::read_dir(format!("/proc/{}/fdinfo", process.pid)) else { continue };
-        for descriptor in descriptors.flatten() {
-            let Some(file) = open_for_writing(process.pid, &descriptor, &inodes) else { continue };
-            if files.contains(&file) {
-                let name = format!("process {} ({})", process.pid, Process::name(process.pid));
-                found.entry(file).or_default().push(Holder {
-                    pid: Some(process.pid),
-                    session: Some(process.session),
-                    name,
-                    shares: false,
-                });
-            }
+    let all = WRITABLE.fresh(writable).unwrap_or_default();
+    // The file itself only if its number fits, so that a hung disk of somebody else's holds nothing up.
+    for Writable { process, descriptor, .. } in
+        all.iter().filter(|one| one.inode.is_none_or(|its| inodes.contains(&its)))
+    {
+        let file = fs::metadata(Path::new(&format!("/proc/{}/fd", process.pid)).join(descriptor));
+        if let Some(file) = file.ok().as_ref().map(FileId::from).filter(|file| files.contains(file)) {
+            let name = format!("process {} ({})", process.pid, Process::name(process.pid));
+            let holder = Holder { pid: Some(process.pid), session: Some(process.session), name, shares: false };
+            found.entry(file).or_default().push(holder);
         }
     }
     for (file, name) in loop_devices() {
@@ -75,23 +74,33 @@ pub(crate) fn writers(files: &BTreeSet<FileId>, processes: &Processes) -> Holder
     found
 }
 
-/// The file behind a descriptor that may write to one of `inodes`. Looks at the file itself only where its number fits,
-/// so that a hung disk of somebody else's holds nothing up.
-fn open_for_writing(pid: i32, descriptor: &fs::DirEntry, inodes: &BTreeSet<u64>) -> Option<FileId> {
-    let information = fs::read_to_string(descriptor.path()).ok()?;
-    let field = |name: &str| information.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
-    let flags = u32::from_str_radix(field("flags:")?, 8).ok()?;
+/// A descriptor that may write.
+struct Writable {
+    process: Process,
+    descriptor: OsString,
+    /// The number of its file; older kernels do not say.
+    inode: Option<u64>,
+}
+
+/// Those of all other processes.
+fn writable() -> std::io::Result<Arc<[Writable]>> {
     const ACCESS_MODE: u32 = 3;
-    if flags & ACCESS_MODE == 0 {
-        return None;
-    }
-    if let Some(inode) = field("ino:").and_then(|inode| inode.parse().ok())
-        && !inodes.contains(&inode)
-    {
-        return None;
-    }
-    let name = descriptor.file_name();
-    fs::metadata(Path::new(&format!("/proc/{pid}/fd")).join(name)).ok().as_ref().map(FileId::from)
+    let read = |process: Process, entry: fs::DirEntry| {
+        let information = fs::read_to_string(entry.path()).ok()?;
+        let field = |name: &str| information.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
+        u32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & ACCESS_MODE != 0)?;
+        Some(Writable {
+            process,
+            descriptor: entry.file_name(),
+            inode: field("ino:").and_then(|inode| inode.parse().ok()),
+        })
+    };
+    let of = |process: Process| {
+        let entries = fs::read_dir(format!("/proc/{}/fdinfo", process.pid)).into_iter().flatten().flatten();
+        entries.filter_map(move |entry| read(process, entry))
+    };
+    let own = std::process::id() as i32;
+    Ok(Processes::read()?.iter().copied().filter(|process| process.alive && process.pid != own).flat_map(of).collect())
 }
 
 /// The files behind writable loop devices: the kernel has them open, no process does.
@@ -208,7 +217,7 @@ mod tests {
                 .unwrap();
             let mut ready = [0];
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut ready).unwrap();
-            let found = writers(&wanted, &Processes::read().unwrap());
+            let found = writers(&wanted);
             assert_eq!(found.get(&file).map_or(0, Vec::len), expected, "{redirect}");
             drop(child.stdin.take());
             child.wait().unwrap();

@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use nix::unistd::{Pid, getsid};
+use parking_lot::Mutex;
 
 /// One process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,21 +24,55 @@ pub(crate) struct Process {
     pub alive: bool,
 }
 
-/// Every process at one moment, roughly: they come and go while this is read.
-#[derive(Debug, Default)]
-pub(crate) struct Processes(BTreeMap<i32, Process>);
+/// A reading of the whole machine, shared by all who wait for one: hundreds of VMs ask at once, and each would read all.
+pub(crate) struct Shared<T> {
+    begun: AtomicU64,
+    /// The last one, and how many had begun before it.
+    last: Mutex<Option<(u64, T)>>,
+}
+
+impl<T: Clone> Shared<T> {
+    pub(crate) const fn new() -> Self {
+        Self { begun: AtomicU64::new(0), last: Mutex::new(None) }
+    }
+
+    /// A reading that has begun after this call.
+    pub(crate) fn fresh(&self, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let begun = self.begun.load(Ordering::SeqCst);
+        let mut last = self.last.lock();
+        if let Some((_, found)) = last.as_ref().filter(|(before, _)| *before >= begun) {
+            return Ok(found.clone());
+        }
+        let before = self.begun.fetch_add(1, Ordering::SeqCst);
+        read().inspect(|found| *last = Some((before, found.clone())))
+    }
+}
+
+/// Processes at one moment, roughly: they come and go while this is read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Processes(Arc<BTreeMap<i32, Process>>);
 
 impl Processes {
     /// Reads the table.
     pub(crate) fn read() -> io::Result<Self> {
+        static TABLE: Shared<Processes> = Shared::new();
+        TABLE.fresh(|| Self::those(|_| true))
+    }
+
+    /// The processes of one session, and the one with its number. To ask for a session costs far less than to read a process.
+    pub(crate) fn of_session(session: i32) -> io::Result<Self> {
+        Self::those(|pid| {
+            pid == session || getsid(Some(Pid::from_raw(pid))).map_or(true, |its| its.as_raw() == session)
+        })
+    }
+
+    fn those(is_wanted: impl Fn(i32) -> bool) -> io::Result<Self> {
         let mut table = BTreeMap::new();
         for entry in fs::read_dir("/proc")? {
-            let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            if let Some(process) = Process::read(pid) {
-                table.insert(pid, process);
-            }
+            let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok()).filter(|pid| is_wanted(*pid));
+            table.extend(pid.and_then(Process::read).map(|process| (process.pid, process)));
         }
-        Ok(Self(table))
+        Ok(Self(Arc::new(table)))
     }
 
     /// The process with this number.
@@ -109,6 +148,16 @@ impl Stat {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shared_reading_is_never_older_than_its_question() {
+        let (shared, clock) = (Shared::new(), AtomicU64::new(0));
+        let ask = || {
+            let now = clock.fetch_add(1, Ordering::SeqCst);
+            assert!(shared.fresh(|| Ok(clock.load(Ordering::SeqCst))).unwrap() > now);
+        };
+        std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| (0..10_000).for_each(|_| ask()))));
+    }
 
     #[test]
     fn a_name_with_parentheses_does_not_shift_the_fields() {

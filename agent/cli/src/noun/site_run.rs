@@ -103,12 +103,17 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
 /// Exits with 1 unless the run succeeds.
 async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
     let ended = follow(begun, session).await?;
+    let of_vms = ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
     let faults = match (ended.state, &ended.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(Class::Failed, "cancelled", "another command has cancelled the run")]
         }
-        (_, Some(fault)) => vec![Refusal { class: Class::Failed, ..site_text::refusal(fault) }],
-        _ => ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of).collect(),
+        (_, Some(fault)) => {
+            // Any other fault of a run is the cause of those of its VMs.
+            let beside = of_vms.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
+            [Refusal { class: Class::Failed, ..site_text::refusal(fault) }].into_iter().chain(beside).collect()
+        }
+        _ => of_vms.collect(),
     };
     finish(&ended, faults, session)
 }

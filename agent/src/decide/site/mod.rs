@@ -10,11 +10,11 @@ pub mod steps;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::run::{RunResult, RunState};
+use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Level;
-use landfall_proto::model::{Goal, Replica, SiteRun};
+use landfall_proto::model::{Goal, Replica, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -223,6 +223,13 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
     found
 }
 
+/// The names of the VMs that have failed in `drill` and still count. A step that fails for the whole run fails them all.
+fn failed_in(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
+    let by_step = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
+    let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (by_step && vm.started_at.is_some()));
+    failed.filter(|vm| counts(vm.uuid)).map(|vm| vm.name.clone()).collect()
+}
+
 fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     let (cap, mut found) = (&peer.cap, Vec::new());
     if !peer.without_memory.is_empty() {
@@ -239,8 +246,8 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
         let message = format!("{count} VMs replicate with it, and one run takes {most}");
         found.push(warning("run_too_large", cap, message, past_limit(most)));
     }
-    let drilled = peer.drill.iter().flat_map(|drill| &drill.vms).filter(|vm| state.replicas.contains(&vm.uuid));
-    let failed: Vec<String> = drilled.filter(|vm| vm.result == RunResult::Failed).map(|vm| vm.name.clone()).collect();
+    let failed =
+        peer.drill.as_ref().map(|drill| failed_in(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
     if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
         let remedy = format!("`landfall site report {id} > drill.html` shows why; mend it, then `landfall site drill`");
         found.push(warning("drill_failed", cap, format!("its last drill has failed for {}", named(&failed)), remedy));
@@ -251,9 +258,14 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < GIVEN_UP_MS;
     let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
-    if let Some((run, fault)) =
-        lately.and_then(|run| Some((run, run.fault.as_ref().filter(|fault| fault.code != NOTHING_PROVEN)?)))
-    {
+    if let Some((run, fault)) = lately.and_then(|run| {
+        Some((
+            run,
+            run.fault.as_ref().filter(|fault| {
+                fault.code != NOTHING_PROVEN && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
+            })?,
+        ))
+    }) {
         found.push(warning("run_given_up", cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
     }
     found

@@ -3,7 +3,7 @@
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::readiness::{Readiness, Verdict};
-use landfall_api::shapes::run::{RunResult, RunState};
+use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_api::shapes::vm::{Health, VmStatus};
 use landfall_proto::message::reading::Note;
@@ -145,12 +145,12 @@ impl Seen<'_> {
         let peer = against.peer;
         let remedy = format!("`landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
-        let failed = drill.iter().flat_map(|drill| &drill.vms).filter(|vm| vm.result == RunResult::Failed);
-        let failed = failed.filter(|failed| all.iter().any(|vm| vm.uuid == failed.uuid)).map(|vm| &vm.name);
+        let failed = drill.iter().flat_map(|drill| super::failed_in(drill, |id| all.iter().any(|vm| vm.uuid == id)));
+        let failed: Vec<String> = failed.collect();
         against.of_vms(
             (Level::Critical, "drill_failed"),
             "the last drill has failed for",
-            failed,
+            failed.iter(),
             "`landfall site report` shows why",
         );
         // A drill leaves a VM that is off as it is.

@@ -58,7 +58,7 @@ impl Session {
 
     /// Signals every process group of the session.
     fn signal(&self, signal: Signal) -> std::io::Result<Vec<Process>> {
-        let members = self.members(&Processes::read()?);
+        let members = self.members(&Processes::of_session(self.pid)?);
         let groups: BTreeSet<i32> = members.iter().map(|member| member.group).collect();
         for group in groups.into_iter().filter_map(Pid::from_raw) {
             // One that has ended meanwhile is as good as signalled.
@@ -94,7 +94,7 @@ impl Session {
 
     /// Whether the session has processes, all of them stopped.
     pub(super) fn is_still(&self) -> bool {
-        let Ok(processes) = Processes::read() else { return false };
+        let Ok(processes) = Processes::of_session(self.pid) else { return false };
         let members = self.members(&processes);
         !members.is_empty() && members.iter().all(|member| Process::is_still(member.pid))
     }
@@ -143,7 +143,7 @@ impl Group {
     /// while nobody else can start it, proves an end. A running VM that counted as ended would be taken for a
     /// stranger's.
     pub(super) fn has_ended(&mut self, processes: &Processes) -> bool {
-        !self.is_alive(processes) && Processes::read().is_ok_and(|now| !self.is_alive(&now))
+        !self.is_alive(processes) && Processes::of_session(self.session.pid).is_ok_and(|now| !self.is_alive(&now))
     }
 
     fn is_alive(&mut self, processes: &Processes) -> bool {
@@ -171,7 +171,7 @@ impl Group {
             self.session.signal(signal).map_err(|error| failed(error.to_string()))?;
             self.session.go_on();
             loop {
-                let processes = Processes::read().map_err(|error| failed(error.to_string()))?;
+                let processes = Processes::of_session(self.session.pid).map_err(|error| failed(error.to_string()))?;
                 if !self.session.members(&processes).is_empty() {
                     if clock.now().since(began) > wait {
                         break;

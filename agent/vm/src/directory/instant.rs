@@ -88,7 +88,7 @@ fn inspect(inner: &Inner, core: &Core) -> Result<(Vec<Image>, Prints), Refusal> 
 fn refuse_strangers(core: &Core, prints: &Prints, processes: &Processes) -> Result<(), Refusal> {
     let own = core.group.as_ref().map(|group| group.session.pid);
     let files: BTreeSet<FileId> = prints.iter().map(|(_, print)| print.file).collect();
-    let writers = foreign::writers(&files, processes);
+    let writers = foreign::writers(&files);
     let lockers = foreign::lockers(processes);
     for ((path, print), disk) in prints.iter().zip(&core.file.disks) {
         if let Some(holder) = foreign::stranger(&writers, print.file, own) {

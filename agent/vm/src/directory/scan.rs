@@ -119,7 +119,7 @@ impl Inner {
             .any(|vm| vm.core.try_lock().is_some_and(|core| core.desired == DesiredState::Start && core.may_run()));
         let writers = if starting || number.is_multiple_of(WRITERS_EVERY) {
             let files: BTreeSet<FileId> = vms.iter().flat_map(|vm| vm.files()).collect();
-            let writers = foreign::writers(&files, &processes);
+            let writers = foreign::writers(&files);
             self.writers.lock().clone_from(&writers);
             writers
         } else {

@@ -184,7 +184,7 @@ impl Vm {
     /// Starts the VM's command.
     pub(super) fn start(&self, inner: &Inner) -> Result<(), Refusal> {
         let mut core = self.core.lock();
-        let processes = self.refresh(inner, &mut core)?;
+        self.refresh(inner, &mut core)?;
         let refused = |code, why: &str, remedy: &str| {
             Refusal::new(Class::Refused, code, format!("VM {} {why}", core.id)).field("vm").remedy(remedy)
         };
@@ -215,7 +215,7 @@ impl Vm {
             return Err(fault);
         }
         let files = core.prints.iter().flatten().map(|print| print.file).collect();
-        let writers = foreign::writers(&files, &processes);
+        let writers = foreign::writers(&files);
         for (disk, print) in core.file.disks.iter().zip(core.prints.iter().flatten()) {
             if let Some(holder) = foreign::stranger(&writers, print.file, None) {
                 return Err(foreign::written(&disk.path, &holder.name));

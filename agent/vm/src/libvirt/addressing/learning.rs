@@ -8,7 +8,7 @@ use crate::libvirt::catalog::Entry;
 use crate::libvirt::guest_agent::GuestAgent;
 use crate::libvirt::host::Host;
 use crate::libvirt::replicas::{machine_disk, run_files};
-use crate::service::StartupImage;
+use crate::service::{ImageFormat, StartupImage};
 
 /// `None` if the guest is busy, such as frozen for a recovery point.
 pub(in crate::libvirt) async fn learn(host: &Host, known: &Entry) -> Option<GuestNetwork> {
@@ -47,6 +47,8 @@ fn listed(adapters: &[Adapter], table: &str) -> Vec<GuestAdapter> {
 
 async fn has_seed(known: &Entry) -> bool {
     let images = known.report().map(|report| report.images).unwrap_or_default().into_iter();
+    // A seed is a raw file, and other disks of a running VM are better left unopened.
+    let images = images.filter(|image| image.format == ImageFormat::Raw && !image.path.starts_with("/dev"));
     let images: Vec<StartupImage> =
         images.map(|image| StartupImage { target: image.target, path: image.path }).collect();
     let look = move || {
