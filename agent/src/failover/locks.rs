@@ -12,9 +12,8 @@ use landfall_proto::model::Command;
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
-use super::{Failover, SERVICE_DEADLINE};
+use super::Failover;
 
 /// What the VM service was asked since this agent started.
 #[derive(Clone, Default)]
@@ -43,12 +42,10 @@ impl Failover {
     /// Notifies the VM service. Only ever called by the one task that works on the VM.
     pub(super) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        match timeout(SERVICE_DEADLINE, service.lock(vm, locked)).await {
-            Ok(Ok(())) => {}
+        match self.in_turn("lock a VM", service.lock(vm, locked)).await {
             // A service that cannot lock has nothing to unlock.
-            Ok(Err(refusal)) if Code::of(&refusal) == Some(Code::NotSupported) && !locked => {}
-            Ok(Err(refusal)) => return Err(refusal),
-            Err(_) => return Err(super::runs::silent("lock a VM")),
+            Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !locked => {}
+            done => done?,
         }
         self.locks.0.lock().insert(vm, locked);
         Ok(())

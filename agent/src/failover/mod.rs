@@ -89,6 +89,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
@@ -103,6 +104,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the VM service may take for one call: it stops processes, and waits for them.
 const SERVICE_DEADLINE: Duration = Duration::from_secs(30);
 
+/// How many VMs it is asked about at a time. With hundreds, their deadlines would pass in its queue.
+const SERVICE_TURNS: usize = 24;
+
 /// What this node does for failovers.
 #[derive(Clone)]
 pub struct Failover {
@@ -114,6 +118,7 @@ pub struct Failover {
     settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
+    turns: Arc<Semaphore>,
     locks: locks::Locks,
     telling: divergence::Telling,
     homecomings: homecoming::Homecomings,
@@ -126,7 +131,8 @@ impl Failover {
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         let (busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default());
         let (locks, telling, homecomings, test_networks) = Default::default();
-        Self { node, replicas, senders, busy, settled, kept, locks, telling, homecomings, test_networks }
+        let turns = Arc::new(Semaphore::new(SERVICE_TURNS));
+        Self { node, replicas, senders, busy, settled, kept, turns, locks, telling, homecomings, test_networks }
     }
 
     /// Does what is to be done, until the task is dropped.
@@ -197,6 +203,12 @@ impl Failover {
                 free.this.fault(vm, None);
             }
         });
+    }
+
+    /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".
+    async fn in_turn(&self, what: &str, call: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
+        let _turn = self.turns.acquire().await;
+        tokio::time::timeout(SERVICE_DEADLINE, call).await.unwrap_or_else(|_| Err(runs::silent(what)))
     }
 
     fn step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {

@@ -235,8 +235,16 @@ impl Failover {
             folder.record_start(boot.trim())?;
         }
         if startable && folder.started_in().as_deref() != Some(boot.trim()) {
-            let started = timeout(SERVICE_DEADLINE, service.start(run.vm())).await;
-            started.unwrap_or_else(|_| Err(silent("start a VM")))?;
+            // It may have been taken back while it waited for its turn.
+            let mut stands = false;
+            let start = async {
+                stands = run.stands(&self.node.state());
+                if stands { service.start(run.vm()).await } else { Ok(()) }
+            };
+            self.in_turn("start a VM", start).await?;
+            if !stands {
+                return Ok(());
+            }
             folder.record_start(boot.trim())?;
             let what = if run.test { "a test of" } else { "the failed-over" };
             let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
@@ -263,8 +271,7 @@ impl Failover {
             folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
             run: run_as,
         };
-        let registered = timeout(SERVICE_DEADLINE, service.register_with(&registration, terms)).await;
-        registered.unwrap_or_else(|_| Err(silent("register a VM")))
+        self.in_turn("register a VM", service.register_with(&registration, terms)).await
     }
 
     pub(super) async fn stop(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {

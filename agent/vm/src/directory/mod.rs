@@ -273,8 +273,9 @@ impl VmService for Directory {
         // A scan that has read the folders before would take the new one for gone.
         let scans = self.inner.scans.lock().await;
         let shown = blocking(move || inner.register(&registration)).await?;
+        let count = *scans;
         drop(scans);
-        if shown { Ok(()) } else { self.inner.scan().await }
+        if shown { Ok(()) } else { self.inner.scan_unless_past(count).await }
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {

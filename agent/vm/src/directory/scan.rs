@@ -31,7 +31,15 @@ const WRITERS_EVERY: u64 = 5;
 impl Inner {
     /// Brings what is known in line with the folders, then looks at every VM.
     pub(super) async fn scan(self: &Arc<Self>) -> Result<(), Refusal> {
+        self.scan_unless_past(u64::MAX).await
+    }
+
+    /// The same, unless there were more than `count` scans by its turn. So the VMs of a large failover share them.
+    pub(super) async fn scan_unless_past(self: &Arc<Self>, count: u64) -> Result<(), Refusal> {
         let mut scans = self.scans.lock().await;
+        if *scans > count {
+            return Ok(());
+        }
         let inner = self.clone();
         let followed = super::blocking(move || inner.follow_folders()).await;
         let (retiring, unseen) = match followed {
