@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use landfall_kit::power::{rerun, role};
@@ -48,6 +48,27 @@ fn nothing_stays_of_a_test_that_is_killed() {
         }
     });
     eventually(CLEARED_WITHIN, "its folder to be gone", || !Path::new(&folder).exists());
+}
+
+/// The kernel gives the numbers of namespaces that have ended to the next ones.
+#[test]
+fn what_others_start_after_a_host_has_ended_is_left_alone() {
+    let Some(site) = site("what others start is left alone", &["h1"]) else { return };
+    let host = &site.hosts()[0];
+    host.kill_daemon();
+    host.run("kill", &["-KILL", &host.entrance()[1]]);
+    let stranger = |_| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", "echo; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut stranger = command.spawn().expect("unshare");
+        BufReader::new(stranger.stdout.as_mut().expect("a pipe")).read_line(&mut String::new()).expect("a line");
+        stranger
+    };
+    let strangers: Vec<_> = (0..32).map(stranger).collect();
+    drop(site);
+    for mut stranger in strangers {
+        assert!(stranger.wait().expect("a child of this test").success(), "it has not lived to the end of its input");
+    }
 }
 
 /// The processes that see a mount from below `folder`, or were given a path there.

@@ -1,12 +1,13 @@
 #!/bin/sh
 # host.sh FOLDER NAME NUMBER LAN CAPABILITIES USER: makes the namespaces in which it runs a hypervisor host and holds them until
-# it is killed. FOLDER/NAME gets what libvirt keeps, LAN is a process beside the bridge of all hosts. QEMU runs as USER.
+# it is killed. FOLDER/NAME gets what libvirt keeps, LAN is the process of site.sh. QEMU runs as USER.
 set -eu
 site=$1 name=$2 number=$3 lan=$4 capabilities=$5 user=$6
 folder=$site/$name
-readlink /proc/self/ns/mnt >>"$site/spaces"
 mount --make-rprivate /
-for part in run etc lib cache log; do mkdir -p "$folder/$part"; done
+for part in mark run etc lib cache log; do mkdir -p "$folder/$part"; done
+# site.sh finds the processes of its hosts by this.
+mount -t tmpfs "landfall-site-$lan" "$folder/mark"
 mkdir -p "$capabilities"
 
 # libvirt migrates no VM to a host with the same UUID.

@@ -73,7 +73,7 @@ impl Hosts {
         let mut site = Command::new("unshare");
         site.args(["--net", "/bin/sh", "-c", include_str!("site.sh"), "site"]).arg(&folder).stdin(Stdio::piped());
         let mut hosts = Self { warden: spawn(&mut site, &folder)?, folder, holders: BTreeMap::new() };
-        hosts.appears("spaces").await?;
+        hosts.appears("ready").await?;
         for (name, number) in names.iter().zip(1_u8..) {
             let mut host = Command::new("unshare");
             host.args(["--mount", "--uts", "--net", "/bin/sh", "-c", include_str!("host.sh"), "host"]);
