@@ -121,9 +121,10 @@ impl<'p> Driver<'p> {
         }
     }
 
+    /// Also while this node does not act as the owner: the lease may be back before the orders notice its lapse.
     async fn follow_other(&self) {
         let (node, mut heard) = (&self.parts.node, Instant::now());
-        while let Some(run) = self.run(&node.state()).filter(|run| run.goal.has_two_halves()) {
+        while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
             let answer = ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), DEADLINE).await;
             *self.other.lock() = match answer {
                 Ok(SiteAnswer::Half(half)) => {
