@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use crate::job::Job;
-use crate::machine::{Disk, Machine, image, path};
+use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site::Users;
 use crate::{site, site_with};
 
@@ -94,17 +94,16 @@ fn the_files_below_a_vms_disk_are_left_alone_where_its_definition_says_so() {
         image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(below), path(file)]);
         fs::set_permissions(below, Permissions::from_mode(0o444)).unwrap();
     }
-    // The definition does not name the base, which takes the label of the file above it.
+    std::os::unix::fs::chown(&above, Some(65534), None).unwrap();
+    // The definition names neither, and they take the label of the file above them.
     let state = || {
         [&base, &point]
             .map(|file| fs::metadata(file).map(|found| (found.uid(), found.ctime(), found.ctime_nsec())).unwrap())
     };
     let run = |label: &str| {
-        let below = format!(
-            "<backingStore type='file'><format type='qcow2'/><source file='{}'>{label}</source></backingStore>",
-            point.display()
-        );
-        machine.define(&[Disk { further: &below, ..Disk::of("vda", &above) }], "");
+        let described = xml("run", &[Disk::of("vda", &above)], "");
+        let labelled = described.replace("above.qcow2'/>", &format!("above.qcow2'>{label}</source>"));
+        host.virsh(&["define", path(&machine.file("domain.xml", &labelled))]);
         machine.start();
         host.virsh(&["destroy", "run"]);
     };

@@ -49,6 +49,7 @@ impl Replicas {
                 })
                 .await?
             };
+            let (disks, user) = (wanted.disks.clone(), self.qemu_user().await?);
             let (derived, machine) = self.derive(machine, terms, wanted).await?;
             let Derived { xml, original, keeps_variables, own_variables, notes, missing, obstacles } = derived;
             if let Some(obstacle) = obstacles.into_iter().next() {
@@ -61,6 +62,7 @@ impl Replicas {
                     (Some(variables), None) => run_files::place_once(&run_files::variables(&images), variables)?,
                     (None, _) => {}
                 }
+                run_files::give_overlays(&disks, user)?;
                 run_files::place_tpm(&root, &placed, &machine.tpm)?;
                 origin.begin(original)
             })

@@ -47,6 +47,12 @@ fn layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
     Ok(layers)
 }
 
+/// Gives the overlays that the VM writes to QEMU's `user`: their label keeps libvirt from that.
+pub(super) fn give_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
+    let mut tops = disks.values().filter(|layers| layers.len() > 1 && user != 0).map(|layers| &layers[0].path);
+    tops.try_for_each(|top| chown(top, Some(user), None).map_err(|error| fault("change", top, &error)))
+}
+
 /// The generation of a VM that runs from these images: another one for each failover, the same when it is registered again.
 pub(super) fn generation(images: &Path, vm: VmId) -> Uuid {
     let mut hasher = blake3::Hasher::new();

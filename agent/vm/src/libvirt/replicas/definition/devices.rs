@@ -166,21 +166,17 @@ fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
     driver
 }
 
-/// The files of a disk. Those below the first belong to the replica: without the label libvirt would give them to its own
-/// user for good, and the replica would find them changed.
+/// The files of a disk. Those below the first are merged and renamed while the domain exists, so libvirt reads their names
+/// from the images at each start. None of them is named: AppArmor's profile would then lack the others.
 ///
-/// The files below the point's own are merged and renamed while the domain exists. So libvirt reads their names from the
-/// images at each start, and gives them the same label.
-fn source(layers: &[Layer]) -> [Element; 2] {
-    let file = |layer: &Layer| Element::new("source").with("file", &layer.path.to_string_lossy());
-    let label = Element::new("seclabel").with("model", "dac").with("relabel", "no");
-    let mut below = Element::new("backingStore");
-    if let Some(point) = layers.get(1) {
-        let format = Element::new("format").with("type", point.format.word());
-        below = below.with("type", "file").with_child(format).with_child(file(point).with_child(label));
-        below.children.extend((layers.len() == 2).then(|| Element::new("backingStore")));
+/// They belong to the replica, and take the first one's label. Without it libvirt would give them to its own user for good,
+/// and the replica would find them changed.
+fn source(layers: &[Layer]) -> Vec<Element> {
+    let top = Element::new("source").with("file", &layers[0].path.to_string_lossy());
+    match layers.len() {
+        1 => vec![top, Element::new("backingStore")],
+        _ => vec![top.with_child(Element::new("seclabel").with("model", "dac").with("relabel", "no"))],
     }
-    [file(&layers[0]), below]
 }
 
 /// A device that was added elsewhere can have the address or boot order of one that only this definition has. The later

@@ -146,10 +146,9 @@ fn the_files_below_the_one_that_a_vm_writes_keep_their_owner() {
             .collect()
     };
     let path = |name: &str| format!("/r/web & co/{name}");
-    let chain = [(path("run-1/images/vda.qcow2"), false), (path("vda-7.qcow2"), true)];
-    assert_eq!(sources(disks[0]), chain);
-    // The chain has no end here, so libvirt finds the base under the name that it has at the start.
-    assert!(disks[0].descendants().filter(|node| node.has_tag_name("backingStore")).count() == 1);
+    assert_eq!(sources(disks[0]), [(path("run-1/images/vda.qcow2"), true)]);
+    // With any, libvirt's helper for AppArmor would not look for the files below.
+    assert!(child(disks[0], "backingStore").is_none());
     let raw = disks.iter().find(|disk| child(**disk, "target").unwrap().attribute("dev") == Some("sda")).unwrap();
     assert_eq!(sources(*raw), [(path("run-1/images/sda.raw"), false)]);
     assert_eq!((raw.attribute("type"), child(*raw, "driver").unwrap().attribute("type")), (Some("file"), Some("raw")));
