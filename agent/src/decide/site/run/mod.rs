@@ -281,7 +281,8 @@ impl Situation<'_> {
             return self.fail(row, ended_otherwise(row));
         }
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
-        if signs.running == Some(true) {
+        // libvirt lists a VM as running while it tries to start it.
+        if signs.running == Some(true) && Step::of(&signs.step) != Some(Step::Starting) {
             let started_at = Some(self.now);
             let note = signs.note.clone().or_else(|| row.progress.note.clone());
             return advance(

@@ -66,6 +66,18 @@ fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
 }
 
 #[test]
+fn a_vm_that_libvirt_still_tries_to_start_has_not_come_up() {
+    let (state, run) = (State::default(), run(Goal::Failover, vec![row(1, 5, RunStep::Starting)]));
+    let orders_at = |step: Step| {
+        let signs = Signs { running: Some(true), step: step.word().to_owned(), ..Signs::default() };
+        let (signs, other, live) = (&[(run.vms[0].vm, signs)].into(), &Other::Missing, &BTreeSet::new());
+        Situation { state: &state, run: &run, signs, other, live, now: UnixMillis(0), minute_ms: MINUTE }.orders()
+    };
+    assert_eq!(orders_at(Step::Starting), []);
+    assert!(matches!(&orders_at(Step::Running)[..], [Order::Advance(_, next, None)] if next.step == RunStep::Booting));
+}
+
+#[test]
 fn a_silent_guest_has_failed_only_if_it_has_a_port() {
     for (port, fails) in [(None, false), (Some(443), true)] {
         let (state, mut run) = (State::default(), run(Goal::Drill, vec![row(1, 5, RunStep::Booting)]));
