@@ -240,6 +240,20 @@ fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_
 }
 
 #[test]
+fn a_guest_that_boots_between_its_cycles_keeps_its_agent() {
+    let test = "a guest that boots keeps its agent";
+    let Some(system) = System::made(test).filter(System::has_agent) else { return };
+    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let (home, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 100"));
+    let web = Machine::at(&site, home, "web");
+    web.boot(&system, &[Disk::of("vda", &web.image("vda", "8M"))], AGENT, "");
+    until(p.first(), "site status", |site| site["unprotected"].as_array().unwrap().len() == 1);
+    typed(p.first(), "site protect");
+    assert_eq!(in_guest(home, "echo here"), "here");
+    are_sent(r.first(), 1);
+}
+
+#[test]
 fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
     let test = "guests that cannot be given their addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };

@@ -16,6 +16,7 @@ use landfall_proto::model::{DiskSpec, Launch, VmSpec};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::domain::Domain;
 use super::endings::Endings;
@@ -61,6 +62,8 @@ pub(super) struct Catalog {
     watched: Mutex<Option<BTreeMap<VmId, u64>>>,
     /// The VMs whose guests may have booted anew since that was last asked.
     rebooted: Mutex<BTreeSet<VmId>>,
+    /// When each guest that runs was seen to begin its boot.
+    booted: Mutex<BTreeMap<VmId, Instant>>,
     polling: tokio::sync::Mutex<()>,
     wake: Notify,
     polls: watch::Sender<u64>,
@@ -121,11 +124,16 @@ impl Catalog {
             let known = before.get(vm);
             let domain = fresh.remove(vm).or_else(|| known.map(|known| known.domain.clone()))?;
             let ran = invalid.get(vm).is_some_and(|ran| *ran);
+            // What the first poll finds may have run for months.
+            if *self.polls.borrow() > 0 && known.and_then(|known| known.domain.run) != domain.run {
+                self.booted.lock().insert(*vm, Instant::now());
+            }
             Some(refresh(host, known.cloned(), domain, ran))
         });
         let looked = join_all(looks).await;
         let vms = looked.into_iter().map(|known| known.map(|known| (known.domain.id, Arc::new(known))));
         self.watched.lock().iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
+        self.booted.lock().retain(|vm, _| running.contains(vm));
         *self.vms.lock() = vms.collect::<Result<_, Refusal>>()?;
         self.polls.send_modify(|polls| *polls += 1);
         self.changes.send_if_modified(|()| !changed.is_empty());
@@ -169,7 +177,8 @@ impl Catalog {
         if let (true, Some(known), Some(watched)) = (breaks_watch, &known, self.watched.lock().as_mut()) {
             watched.remove(&known.domain.id);
         }
-        if let Some(known) = known.as_ref().filter(|known| kind == "reboot" && known.domain.is_readdressed) {
+        if let Some(known) = known.as_ref().filter(|_| kind == "reboot") {
+            self.booted.lock().insert(known.domain.id, Instant::now());
             self.rebooted.lock().insert(known.domain.id);
             self.wake.notify_one();
         }
@@ -220,6 +229,11 @@ impl Catalog {
     /// The VMs whose guests may have booted anew since the last call.
     pub(super) fn take_rebooted(&self) -> BTreeSet<VmId> {
         std::mem::take(&mut self.rebooted.lock())
+    }
+
+    /// How long ago the guest of `vm` began to boot, if that was seen.
+    pub(super) fn since_boot(&self, vm: VmId) -> Option<Duration> {
+        self.booted.lock().get(&vm).map(Instant::elapsed)
     }
 
     /// Waits until `vm` is off.

@@ -84,7 +84,7 @@ async fn of_running(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Resu
     })
 }
 
-fn is_agent_connected(xml: &str) -> bool {
+pub(super) fn is_agent_connected(xml: &str) -> bool {
     Document::parse(xml).is_ok_and(|document| {
         let mut targets = document.descendants().filter(|node| node.attribute("name") == Some(AGENT));
         targets.any(|target| target.attribute("state") == Some("connected"))

@@ -83,6 +83,8 @@ pub(super) struct DomainState {
     pub persistent: bool,
     /// Its state and the reason, such as `shut off (saved)`.
     pub state: String,
+    /// Whether its guest's agent has opened its channel.
+    pub is_agent_connected: bool,
     /// What travels with its disks.
     pub description: Description,
 }
@@ -124,6 +126,7 @@ impl Host {
             checkpoints: checkpoints::ours(checkpoints),
             persistent: field(information, "Persistent:") != Some("no"),
             state: state.trim().to_owned(),
+            is_agent_connected: super::diagnosis::is_agent_connected(xml),
             description: Description::of(xml, described, information),
         })
     }

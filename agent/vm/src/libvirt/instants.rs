@@ -26,6 +26,8 @@ use crate::instant::{Asked, Instant, Mark, Note};
 use crate::service::HOLD_MAX;
 use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 
+/// For so long after a boot a guest with a channel for an agent is not read without one.
+const AGENT_STARTS_WITHIN: Duration = Duration::from_secs(60);
 /// The most instants at a time: open ones and those that wait. A backup window has fewer.
 const INSTANTS_MAX: usize = 256;
 /// How long an instant waits for the VM's previous one: longer than a slice is held.
@@ -181,6 +183,16 @@ impl Instants {
         Ok(())
     }
 
+    /// If a guest's agent starts during a backup job, libvirt misses that and never speaks to it.
+    fn await_agent(&self, seen: &DomainState) -> Result<(), Refusal> {
+        let boots = self.catalog.since_boot(seen.domain.id).is_some_and(|since| since < AGENT_STARTS_WITHIN);
+        if !(boots && seen.state.starts_with("running") && seen.domain.has_agent && !seen.is_agent_connected) {
+            return Ok(());
+        }
+        let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
+        Err(Refusal::new(Class::Failed, "vm_busy", message).remedy("no action is needed: it is read within a minute"))
+    }
+
     /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
     async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
         let host = &self.host;
@@ -197,6 +209,7 @@ impl Instants {
             self.catalog.poll(host).await?;
             known = self.catalog.get(vm)?;
         }
+        self.await_agent(&seen)?;
         let looked = host.images(&seen.domain).await;
         // A disk that cannot be read may be one that is not replicated.
         let (found, faults): (Vec<_>, Vec<_>) = looked.into_iter().partition(Result::is_ok);
