@@ -181,6 +181,10 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
         if step < steps || history.ledger.arrivals == 0 {
             history.step();
         }
+        // Not earlier, since it takes the failback out of the rest of the history.
+        if (2 * FEW_STEPS..steps).contains(&step) && history.one_in(6) {
+            history.adopt();
+        }
     }
     // What has failed over is asked home, so that old images are written in most histories.
     (0..2).for_each(|side| _ = history.revive(side));

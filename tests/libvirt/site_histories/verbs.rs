@@ -112,6 +112,15 @@ impl History<'_> {
         true
     }
 
+    /// A site gives up the home of the VMs that it has taken over, whether that home is lost or not.
+    pub(super) fn adopt(&mut self) {
+        let abroad = self.ledger.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
+        if let Some(side) = self.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {
+            self.type_at(side, "site adopt --yes", None);
+            self.come_to_rest();
+        }
+    }
+
     /// `None` if there is nothing that the word could stand for.
     fn filled(&self, word: &str, vm: usize, side: usize) -> Option<String> {
         let (name, cluster) = (&self.ledger.vms[vm].name, &self.world.clusters[side]);
