@@ -159,7 +159,8 @@ mod tests {
         Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain holder
         Site.Dated itself    Site.History any     Site.GoBack owner
         Site.BeginPart any   Site.Gone any        Site.Transient sender  Site.Unexempt any  Site.Provenances any
-        Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner     Site.GuestNetworks any
+        Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
+        Site.AddRule any     Site.GuestNetworks any
     ";
 
     /// The messages of a file of golden bytes.
