@@ -150,8 +150,8 @@ fn an_adopted_vm_stays_and_a_home_that_returns_is_barred() {
 }
 
 #[test]
-fn vms_that_run_at_home_again_are_protected_by_the_advised_failback() {
-    let (r, p, _) = protected();
+fn vms_that_run_at_home_again_get_their_images_and_replicas_by_the_advised_failback() {
+    let (r, p, folder) = protected();
     p.first().cli(["site", "failover", "Home", "--yes"]);
     disaster(&r, &p);
     revive(r.first());
@@ -163,8 +163,18 @@ fn vms_that_run_at_home_again_are_protected_by_the_advised_failback() {
             .try_cli(["site", "failback", "--yes"])
             .is_err_and(|why| why.remedy.is_some_and(|remedy| remedy.contains(P_CAP)))
     });
-    assert_eq!(failback(p.first(), &[])["state"], "succeeded");
+    // Until its time it can be taken back, and the VM runs on.
+    failback(p.first(), &["--start", "+1h", "--no-wait"]);
+    until(p.first(), &["site", "status", "last"], "its images", |run| run["vms"][0]["step"] == "prepared");
+    p.first().cli(["site", "cancel", "--yes"]);
+    assert_eq!(running(&p, DB.1), 1);
+
+    let done = failback(p.first(), &[]);
+    assert_eq!((&done["state"], column(&done, "notes")), (&json!("succeeded"), json!([[]])));
     are_sent(r.first(), 1);
     assert_eq!([&p, &r].map(|site| running(site, DB.1)), [1, 0]);
+    assert_eq!(p.first().cli(["vm", "show", "db"])["disks"][0]["path"], json!(folder.join("vda.raw")));
+    p.first().cli(["vm", "stop", "db"]);
+    assert!(records(p.first(), &folder) > 0);
     advises_no_failback(p.first());
 }

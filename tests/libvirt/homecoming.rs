@@ -9,8 +9,9 @@ use serde_json::json;
 use crate::machine::{Disk, Machine, image, path, uuid};
 use crate::site;
 use crate::site::Host;
+use crate::site_histories::files::blank;
 use crate::stage::LONG;
-use crate::whole_site::sites;
+use crate::whole_site::{sites, typed, until};
 
 const POOL: &str = "/var/lib/libvirt/images";
 
@@ -98,4 +99,51 @@ fn no_bitmap_stays_in_a_vm_that_is_off_when_its_replication_ends_but_a_base_is_n
     p.first().cli(["vm", "disable", "db"]);
     eventually(LONG, "the bitmaps to go", || !has_bitmaps(&other));
     assert!(fs::read(&base).unwrap() == before, "the base of a linked clone was written");
+}
+
+#[test]
+fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_they_wrote() {
+    let Some(site) = site("VMs move in at home", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
+    let (r1, p1) = (r.first(), p.first());
+    let vms = ["db", "grown"].map(|name| Machine::at(&site, home, name));
+    for vm in &vms {
+        let [raw, disk] = ["vda.raw", "vda.qcow2"].map(|name| vm.folder.join(name));
+        fs::write(&raw, blank()).unwrap();
+        image(&["convert", "-O", "qcow2", path(&raw), path(&disk)]);
+        vm.define(&[Disk::of("vda", &disk)], "");
+        home.virsh(&["start", &vm.name]);
+    }
+    let write = |host, number: u8| {
+        let place = format!("-f {}k 4k", 4 * number);
+        ["db", "grown"].into_iter().for_each(|vm| Machine::at(&site, host, vm).write("vda", number, &place));
+    };
+    eventually(LONG, "both to be protected", || p1.cli(["site", "protect"])["replicated"] == 2);
+    are_sent(r1, 2);
+    typed(p1, "site failover Home --yes");
+    write(away, 1);
+    let newest = || p1.cli(["point", "list", "db"]).as_array().unwrap().last().unwrap()["point"].as_u64().unwrap();
+    let written = newest();
+    eventually(LONG, "the write to arrive", || newest() > written + 2);
+    r1.lose();
+    vms.iter().for_each(|vm| away.kill_qemu(&vm.name));
+    eventually(LONG, "the failover", || p1.try_cli(["site", "failover", "Away", "--yes"]));
+    write(home, 2);
+    home.virsh(&["setmaxmem", "db", "96M", "--config"]);
+    home.virsh(&["blockresize", "grown", "vda", "4M"]);
+    r1.start();
+    r1.wait_ready();
+
+    let own = vms[0].folder.join("vda.qcow2").display().to_string();
+    until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]) && plan.to_string().contains(&own));
+    let former = source(home, "db", "vda");
+    typed(p1, "site failback --yes");
+    assert_eq!((source(home, "db", "vda"), home.virsh(&["domstate", "db"])), (own.clone(), "running".to_owned()));
+    home.run("qemu-io", &["-U", "-r", "-c", "read -P 1 4k 4k", "-c", "read -P 2 8k 4k", &own]);
+    assert!(home.virsh(&["dominfo", "db"]).contains("98304 KiB") && !Path::new(&former).exists());
+    let notes = p1.cli(["site", "status", "last"])["vms"][1]["notes"].to_string();
+    assert!(notes.contains("was resized since the failover"), "{notes}");
+    home.run("qemu-io", &["-U", "-r", "-c", "read -P 2 8k 4k", &source(home, "grown", "vda")]);
+    are_sent(r1, 2);
 }

@@ -30,10 +30,11 @@ use tokio::time::sleep;
 
 use super::ending::{expiry, uses};
 use super::new_images::{Objections, Renewal, check_room, said};
-use super::own_disks::{Fit, from_replica, none_here, regained};
+use super::own_disks::{Fit, none_here, regained};
 use super::runs::Wanted;
 use super::volumes::{NOT_WRITABLE, on_volumes};
 use super::{Failover, RETRY_PAUSE};
+use crate::decide::site::run::moving_in::from_replica;
 use crate::node::blocking::blocking;
 
 /// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
@@ -97,7 +98,11 @@ impl Failover {
 
     async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        let written = self.write_home(replica, None, move |state| arriving(state, vm).is_some()).await;
+        let written = async {
+            self.refuse_moving_in(replica).await?;
+            self.write_home(replica, None, move |state| arriving(state, vm).is_some()).await
+        };
+        let written = written.await;
         if written.as_ref().is_err_and(|why| why.code == ENDED) {
             self.homecomings.lock().remove(&vm);
             return Ok(());
@@ -119,9 +124,12 @@ impl Failover {
             decided => decided,
         };
         let Some(own) = own else { return Ok(()) };
-        self.change_home(vm, |home| {
-            *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
-        });
+        // Earlier, this is the failover that the VM is about to leave for its own images.
+        if arriving(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
+            self.change_home(vm, |home| {
+                *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
+            });
+        }
         if !own.excluded.is_empty() && self.node.state().level >= Level(5) {
             let change = SiteChange::ExcludedAgain(Form, vm, run.id, own.excluded.clone());
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;

@@ -7,6 +7,7 @@
 //! - `taking_back`: the end of a failover that is cancelled;
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `homecoming`: the VM's own images instead, if it comes home with its site;
+//! - `moving_in`: the same for a VM that was failed over to its home;
 //! - `own_disks`: which of its disks those are, for the plan and for the run;
 //! - `new_images`: standalone images for its disks that have no usable one there;
 //! - `volumes`: old disks that other nodes can reach, or only the VM service;
@@ -58,6 +59,7 @@ mod homecoming;
 mod images;
 mod kept;
 mod locks;
+mod moving_in;
 mod network;
 mod new_images;
 mod obstacles;

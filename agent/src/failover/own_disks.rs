@@ -18,6 +18,7 @@ use landfall_vm::service::VmRole;
 use super::Failover;
 use super::ending::uses_of_others;
 use super::new_images::{Objections, said};
+use crate::decide::site::run::moving_in::from_replica;
 use crate::keep::replicas::unsent;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -31,17 +32,12 @@ pub(super) struct Fit {
     pub(super) volumes: Volumes,
 }
 
-fn unusable(why: String) -> Refusal {
+pub(super) fn unusable(why: String) -> Refusal {
     Refusal::new(Class::Refused, "old_image_unusable", why)
 }
 
 pub(super) fn none_here(node: &Node) -> Refusal {
     unusable(format!("{}, which holds its replica, has none of them", node.name))
-}
-
-/// What is said of a VM that does not get its own images.
-pub(super) fn from_replica(why: &Refusal) -> String {
-    format!("it runs from its replica's folder, not from its own images: {}", why.message)
 }
 
 /// What is said of excluded `disks` that a VM gets back, and of the `branch` with the disks that it had instead.

@@ -113,6 +113,14 @@ impl Failover {
         self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
     }
 
+    /// This cluster itself counts as the sender of what is on its disks.
+    pub(super) fn own_epochs(&self, replica: &Replica) -> Result<Epochs, Refusal> {
+        let state = self.node.state();
+        let cluster = state.found.as_ref().map(|found| landfall_proto::authority::ca_fingerprint(&found.ca));
+        let cluster = cluster.ok_or_else(|| Refusal::not_found("cluster", "of this node"))?;
+        Ok(Epochs { assignment: replica.epoch, cluster, sender: SenderEpoch(replica.epoch.0) })
+    }
+
     async fn make_point(
         &self,
         mut store: OwnedMutexGuard<ReplicaStore>,
@@ -120,11 +128,7 @@ impl Failover {
         back: Return,
         images: Vec<Image>,
     ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
-        let state = self.node.state();
-        let cluster = state.found.as_ref().map(|found| landfall_proto::authority::ca_fingerprint(&found.ca));
-        let cluster = cluster.ok_or_else(|| Refusal::not_found("cluster", "of this node"))?;
-        // This cluster itself was the sender of what is on its disks.
-        let epochs = Epochs { assignment: replica.epoch, cluster, sender: SenderEpoch(replica.epoch.0) };
+        let epochs = self.own_epochs(replica)?;
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);

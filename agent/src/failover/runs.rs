@@ -109,6 +109,8 @@ impl Failover {
             if promotion.state.is_over() {
                 let keep = promotion.state == PromotionState::Abandoning;
                 self.work(vm.id, |this| async move { this.take_back(&run, keep).await });
+            } else if let Some(next) = state.moves_in_as(vm.id) {
+                self.work(vm.id, |this| async move { this.move_in(&run, next).await });
             } else {
                 wanted.push(run);
             }
@@ -148,11 +150,19 @@ impl Failover {
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);
         if !test {
-            // It can never become a point, and the VM may need its room.
             let mut guard = Arc::clone(&store).lock_owned().await;
-            blocking(move || guard.partly_staged_bytes().map_or(Ok(()), |_| guard.drop_staged())).await?;
+            let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
+            blocking(move || replicas.make_room(&replica, &mut guard)).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
+        if !test {
+            // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM moves in.
+            self.commit(vm, FailoverStep::Start { id }).await?;
+            if self.node.state().moves_in_as(vm).is_some() {
+                return Ok(());
+            }
+            self.close_moved_out(&run, &store).await?;
+        }
         let own = folder.own_disks()?.unwrap_or_default();
         let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
@@ -180,8 +190,6 @@ impl Failover {
             self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
         }
         if !test {
-            // A node that was cut off learns here that the failover was taken back meanwhile.
-            self.commit(vm, FailoverStep::Start { id }).await?;
             // It may have been locked here as a primary, before it came back as a replica.
             self.set_lock(vm, false).await?;
         }

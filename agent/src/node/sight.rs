@@ -8,6 +8,7 @@ use landfall_store::State;
 
 use crate::decide::cluster::flapping::Quarantined;
 use crate::decide::keep::placement::{Candidate, NodeState, Room, promised_bytes};
+use crate::decide::keep::reserve;
 use crate::decide::site::capacity::Offers;
 use crate::gossip::view::Seen;
 use crate::node::Node;
@@ -59,7 +60,10 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     .map(|room| Room {
                         promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &room.name),
                         name: room.name,
-                        free_bytes: room.free_bytes,
+                        // Gossip has no size. That is at least what is free.
+                        free_bytes: room
+                            .free_bytes
+                            .saturating_sub(reserve::of(state.settings_values(), room.free_bytes)),
                         fault: room.fault,
                     })
                     .collect(),

@@ -115,7 +115,7 @@ pub(super) async fn arrive(
 }
 
 /// What happens to the old copy of a VM that comes here, and what changes in its definition.
-async fn notes(
+pub(super) async fn notes(
     parts: &Parts,
     state: &State,
     from: &Fqdn,

@@ -321,7 +321,7 @@ pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) ->
         confirm(&state, &run.peer, request.name.as_deref(), request.yes)?;
     }
     // Only the site that the VMs leave knows whether they are released. If it is silent, it finds this half ended.
-    if run.goal.has_two_halves() && run.arrives {
+    if run.goal.has_two_halves() && run.arrives && !run.moves_in() {
         let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), DEADLINE).await;
         asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }

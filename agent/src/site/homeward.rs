@@ -9,7 +9,7 @@ use landfall_store::State;
 use super::commands::the_peer;
 use super::large::in_turns;
 use super::starting::Selection;
-use super::{moving, protecting};
+use super::{arriving, moving, protecting};
 use crate::decide::site::{home_again, named};
 use crate::vms::parts::Parts;
 
@@ -97,27 +97,26 @@ pub(super) async fn offer(parts: &Parts, run: &SiteRun) -> Option<String> {
     })
 }
 
-/// The plan for VMs that run at home again since their other site failed: they only need their replicas back. `None` if
-/// there is no such VM.
+/// The plan for VMs that run at home again since their other site failed. `None` if there is no such VM.
 pub(super) async fn protect_again(parts: &Parts, run: &SiteRun, selection: &Selection) -> Option<RunPlan> {
     let state = parts.node.state();
     let row = |vm: VmId| {
         let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
         let node = state.members.get(&promotion.holder).map(|member| member.node.clone());
         if row.progress.step == RunStep::Waiting {
-            row.progress =
-                Progress { step: RunStep::Finishing, failover: Some(promotion.id), node, ..Progress::default() };
+            let step = if state.may_move_in(vm) { RunStep::Waiting } else { RunStep::Finishing };
+            row.progress = Progress { step, failover: Some(promotion.id), node, ..Progress::default() };
         }
         Some(row)
     };
-    let run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
+    let mut run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
     run.taking_part().next()?;
+    run.vms.sort_by_key(|row| row.boot.order);
     let asked = run.taking_part().map(|row| moving::blockers(parts, &state, row, &run.peer));
     let blockers = in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
-    let here = state.cap().unwrap_or(&run.peer);
-    let warning = format!(
-        "The VMs are not restarted, so they go on from their replicas' folders. `landfall site failover {here}`, then \
-         `landfall site failback`, gives them images of their own."
-    );
-    Some(RunPlan { run, notes: Vec::new(), warnings: vec![warning], blockers })
+    let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
+    let asked = moving_in.iter().map(|vm| arriving::notes(parts, &state, &run.peer, vm, None));
+    let notes = in_turns(asked.collect()).await.concat();
+    let warning = "The VMs restart here to move into their own images, and are protected afterwards.".to_owned();
+    Some(RunPlan { warnings: Vec::from_iter(run.moves_in().then_some(warning)), run, notes, blockers })
 }

@@ -43,6 +43,9 @@ pub enum HistoryStep {
         /// The node that gets the first copy.
         holder: MemberId,
     },
+    /// The VM that was failed over to its home is off for a failback, and this point has all that it wrote. It goes on
+    /// from there, in its own images.
+    MoveIn(PointName),
 }
 
 /// What a site still has of a VM that has left it by a failover, and that it keeps no replica of.

@@ -219,6 +219,16 @@ impl SiteRun {
         self.vms.iter().filter(|row| row.progress.step != RunStep::LeftOut)
     }
 
+    /// Whether it is a failback without another half: VMs that were failed over to their home are yet to get their images.
+    pub fn moves_in(&self) -> bool {
+        self.vms.iter().any(|row| self.is_moving_in(row))
+    }
+
+    /// Whether `row` is one of those VMs.
+    pub fn is_moving_in(&self, RunVm { progress, .. }: &RunVm) -> bool {
+        self.goal == Goal::Failback && self.arrives && progress.failover.is_some() && progress.step < RunStep::Released
+    }
+
     /// Whether a VM or the run itself has failed.
     pub fn has_failed(&self) -> bool {
         self.fault.is_some() || self.taking_part().any(|row| row.progress.fault.is_some())

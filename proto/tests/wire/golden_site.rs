@@ -135,7 +135,7 @@ fn rewind() -> Box<Rewind> {
     })
 }
 
-fn history_steps() -> [HistoryStep; 9] {
+fn history_steps() -> [HistoryStep; 10] {
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
@@ -152,6 +152,7 @@ fn history_steps() -> [HistoryStep; 9] {
             from: run().peer,
             holder: node,
         },
+        HistoryStep::MoveIn(point),
     ]
 }
 

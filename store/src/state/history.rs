@@ -44,6 +44,7 @@ impl State {
             HistoryStep::ReturnEmpty { back, parent, from, holder } => {
                 self.return_empty(entry, vm, from, (*back, *parent), *holder)
             }
+            HistoryStep::MoveIn(point) => self.move_in(entry, vm, *point),
             _ => Err(Refusal::invalid("step", "unknown", "upgrade this node")),
         }
     }

@@ -15,6 +15,7 @@ mod holder;
 mod kept;
 mod mark;
 mod member;
+mod moving_in;
 mod network;
 mod options;
 mod origin;

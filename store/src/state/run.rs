@@ -76,8 +76,10 @@ fn overtaken(run: u64) -> Refusal {
 impl State {
     /// When the failed-over `vm` starts.
     pub fn start_of(&self, vm: VmId) -> Start {
-        let is_planned = self.promotions.get(&vm).is_some_and(|promotion| promotion.order.is_some());
-        match self.site.run_of(vm).filter(|(run, _)| is_planned && run.arrives && run.goal.has_two_halves()) {
+        let is_by = |run: &SiteRun| {
+            self.promotions.get(&vm).is_some_and(|one| one.order.is_some() || one.id == departure_in(run, vm))
+        };
+        match self.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves() && is_by(run)) {
             Some((_, row)) if row.progress.stays_off => Start::Never,
             Some((_, row)) if row.progress.step < RunStep::Starting => Start::Later,
             None if self.was_off(vm) => Start::Never,
@@ -283,7 +285,7 @@ impl State {
             let is_taken = self.promotions.get(&row.vm).is_some_and(|promotion| promotion.order.is_some());
             (run.arrives && is_taken) || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
         };
-        if !run.goal.has_two_halves() || !run.taking_part().any(has_left) {
+        if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
         }
         let remedy = "let it end; `landfall site failover SITE` at the VMs' new site then moves them back without loss";

@@ -20,13 +20,28 @@ use crate::image::source::{Layers, Readable};
 impl ReplicaStore {
     /// Folds what lies between listed points, as far as it is due and no pin reads it.
     pub(super) fn fold(&mut self) -> Result<(), Refusal> {
+        let newest = self.manifest.newest().map(|point| point.sequence);
+        let head = self.files_of(|point| Some(point.sequence) == newest).collect();
+        self.fold_between(&head, |sequence| self.shared.is_read(sequence))
+    }
+
+    /// Gives back the room of blocks that a later change set has superseded, for a failover that is about to begin. Only
+    /// a point whose files are open stays as it is.
+    pub fn fold_superseded(&mut self) -> Result<(), Refusal> {
+        if self.applying.is_some() {
+            return Ok(());
+        }
+        self.check_untouched()?;
+        self.fold_between(&BTreeSet::new(), |sequence| self.shared.is_open(sequence))?;
+        self.collect()?;
+        self.record_stamps()
+    }
+
+    /// More change sets are to come above the files `head`, so what is below them is folded only when that is due.
+    fn fold_between(&self, head: &BTreeSet<String>, is_read: impl Fn(u64) -> bool) -> Result<(), Refusal> {
         let listed: BTreeSet<String> = self.files_of(|_| true).collect();
-        let head: BTreeSet<String> = match self.manifest.newest() {
-            Some(newest) => newest.disks.iter().map(|disk| disk.file.clone()).collect(),
-            None => return Ok(()),
-        };
         let mut read = BTreeSet::new();
-        for file in self.files_of(|point| self.shared.is_read(point.sequence)) {
+        for file in self.files_of(|point| is_read(point.sequence)) {
             read.extend(chain::chain(self.layout(), &file)?);
         }
         for file in &listed {
@@ -77,7 +92,9 @@ impl ReplicaStore {
     fn fold_layers(&self, layers: &[String], below: &str) -> Result<(), Refusal> {
         let Some(top) = layers.first() else { return Ok(()) };
         let layout = self.layout();
-        let folded = write_folded(layout, layers, below, None)?.complete()?;
+        let folded = write_folded(layout, layers, below, None).and_then(Overlay::complete);
+        // On a full storage, the part that was written would take the last room.
+        let folded = folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(top))))?;
         let _names = self.shared.renaming();
         durable::rename(&folded, &layout.path(top))?;
         durable::sync_folder(layout.folder())

@@ -177,3 +177,30 @@ fn a_retained_point_stays_while_newer_ones_come_and_go() {
         check_points(&store, &primary.history);
     }
 }
+
+#[test]
+fn a_failover_gets_back_the_room_of_what_is_superseded_unless_it_is_being_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
+    let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
+    store.set_recovery_points(2).unwrap();
+    for round in 0..5 {
+        primary.disks[0].1[..1 << 20].copy_from_slice(&random_bytes(1 << 20, round));
+        primary.replicate(&mut store).unwrap();
+        primary.every = 100;
+    }
+    let stored = |store: &ReplicaStore| -> u64 {
+        std::fs::read_dir(store.folder()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum()
+    };
+    let (before, reader) = (stored(&store), store.pin(None).unwrap());
+    store.fold_superseded().unwrap();
+    assert_eq!(depth(&store), 5);
+    drop(reader);
+    store.fold_superseded().unwrap();
+    assert_eq!((depth(&store), listed(&store)), (2, vec![1, 5]));
+    assert!(stored(&store) + (3 << 20) < before, "{} of {before}", stored(&store));
+    drop(store);
+    let store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
+    assert!(store.fault().is_none() && store.doubt().is_none());
+    check_points(&store, &primary.history);
+}

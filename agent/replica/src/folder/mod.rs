@@ -51,6 +51,7 @@ pub mod leftover;
 pub mod local;
 pub mod manifest;
 mod moved;
+mod moving_in;
 pub mod old_images;
 mod opening;
 pub mod pins;

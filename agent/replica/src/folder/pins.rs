@@ -130,8 +130,12 @@ impl Shared {
 
     /// Whether the files of a point stay as they are: somebody reads it, or will.
     pub(super) fn is_read(&self, sequence: u64) -> bool {
-        let read = self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored);
-        read || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
+        self.is_open(sequence) || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
+    }
+
+    /// Whether somebody reads a point now.
+    pub(super) fn is_open(&self, sequence: u64) -> bool {
+        self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored)
     }
 
     /// Whether a point stays beside those that retention keeps.

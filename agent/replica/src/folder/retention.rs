@@ -125,7 +125,7 @@ impl ReplicaStore {
     }
 
     /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
-    fn collect(&self) -> Result<(), Refusal> {
+    pub(super) fn collect(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
         for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
             // A chain that cannot be followed says nothing about what it needs: nothing is removed then.

@@ -383,6 +383,11 @@ impl RunFolder {
         durable::replace(&self.folder.join("started"), boot.as_bytes())
     }
 
+    /// Has the VM started again, as after a reboot of the machine.
+    pub fn forget_start(&self) -> Result<(), Refusal> {
+        durable::remove(&self.folder.join("started"))
+    }
+
     /// In which life of the machine the VM was last started.
     pub fn started_in(&self) -> Option<String> {
         fs::read_to_string(self.folder.join("started")).ok()

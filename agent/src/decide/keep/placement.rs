@@ -28,7 +28,7 @@ pub enum NodeState {
 pub struct Room {
     /// The location.
     pub name: StorageName,
-    /// Bytes free.
+    /// Bytes free beside the reserve for failovers.
     pub free_bytes: u64,
     /// Bytes of them that replicas on their way there may still need: see [`promised_bytes`].
     pub promised_bytes: u64,
@@ -208,7 +208,7 @@ pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<St
             None => "the disks".to_owned(),
             Some(held) => format!("the disks, which hold {held} of their {} bytes,", request.bytes),
         };
-        format!("storage '{name}' has {free_bytes} bytes free{promised}, but {held} may need {needed}")
+        format!("storage '{name}' has {free_bytes} bytes free for replicas{promised}, but {held} may need {needed}")
     })
 }
 

@@ -20,6 +20,7 @@ use super::stored::size_of;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::{self, Limit, Room};
 use landfall_api::events::Happening;
+use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::durable;
 
 /// The largest step, and its largest part of the room that is left: other sessions of the primary need some as well.
@@ -182,6 +183,19 @@ impl Replicas {
             Some(room) => Err(self.no_room(replica.vm.id, &room)),
             None => Ok(()),
         }
+    }
+
+    /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.
+    pub(crate) fn make_room(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
+        // It can never become a point.
+        store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
+        let is_near = |room: Room| matches!(room.limit, Limit::Reserve(kept) if room.bytes < kept);
+        if self.before_reserve(&self.node.state(), replica).is_some_and(is_near)
+            && let Err(refusal) = store.fold_superseded()
+        {
+            tracing::warn!(vm = %replica.vm.id, %refusal, "what is superseded keeps its room");
+        }
+        Ok(())
     }
 
     /// The room at each storage location that can be measured.

@@ -33,7 +33,13 @@ impl Guest {
         let mut disk = vec![0; DISK_BYTES as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
         let needs = format!("{HOME}/24 landfall.needs={DNS_ADDRESS}");
-        let dns = guest.xml(DNS, uuid::Uuid::new_v4(), DNS, "52:54:00:aa:bb:02", &format!("{DNS_ADDRESS}/24"));
+        let dns = guest.xml(
+            DNS,
+            uuid::Uuid::new_v4(),
+            DNS,
+            "52:54:00:aa:bb:02",
+            &format!("{DNS_ADDRESS}/24 landfall.page=dns"),
+        );
         let written = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))

@@ -92,7 +92,9 @@ impl Lab {
 
     async fn replicate(&self, scenario: &Scenario) -> Result<(), Refusal> {
         site::protect(scenario, 2, &[(DNS, "1")]).await?;
-        scenario.run::<Value>("p1", &["vm", "set", WORKLOAD, "--port", "80"]).await?;
+        for vm in [DNS, WORKLOAD] {
+            scenario.run::<Value>("p1", &["vm", "set", vm, "--port", "80"]).await?;
+        }
         self.follow(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
         let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;

@@ -49,6 +49,8 @@ enum Opening {
     Failover,
     FailbackOfMove,
     FailbackOfFailover,
+    /// The VMs have moved away, and were failed over to their home.
+    FailbackAtHome,
 }
 
 /// No limit of a run is longer, also one after the other.
@@ -130,10 +132,15 @@ impl History {
         let mut history = Self { world: World::new(both_run), seed: 1, both_run, has_failed_over: false };
         match opening {
             Opening::Move | Opening::FailbackOfMove => history.world.begin(0, Goal::Move).unwrap(),
+            Opening::FailbackAtHome => {
+                history.world.begin(0, Goal::Move).unwrap();
+                history.live(PATIENCE).unwrap();
+                history.strike(Blow::Failover(0)).unwrap();
+            }
             Opening::HalfMove => drop(history.world.begin_arriving(0, Goal::Move).unwrap()),
             Opening::Failover | Opening::FailbackOfFailover => history.strike(Blow::Failover(1)).unwrap(),
         }
-        if matches!(opening, Opening::FailbackOfMove | Opening::FailbackOfFailover) {
+        if matches!(opening, Opening::FailbackOfMove | Opening::FailbackOfFailover | Opening::FailbackAtHome) {
             history.live(PATIENCE).unwrap();
             history.heal().unwrap();
             history.world.story.clear();
@@ -297,4 +304,5 @@ fn a_failover_survives_every_blow_at_every_step() {
 fn a_failback_survives_every_blow_at_every_step() {
     explore(Opening::FailbackOfMove);
     explore(Opening::FailbackOfFailover);
+    explore(Opening::FailbackAtHome);
 }

@@ -3,6 +3,7 @@
 //! This file starts VMs in boot order and takes a failover back. `moving` has what comes before that if both sites take part.
 
 mod moving;
+pub mod moving_in;
 pub mod repeating;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,6 +172,7 @@ impl Situation<'_> {
         });
         match (step, unreversed) {
             _ if !self.run.arrives => self.leaving(row),
+            _ if self.run.is_moving_in(row) => self.moving_in(row),
             _ if is_move && step < RunStep::Starting => self.arriving(row),
             (RunStep::Starting, _) => self.starting(row),
             // It was failed over to its home, and the run only protects it.

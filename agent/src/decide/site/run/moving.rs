@@ -50,7 +50,7 @@ impl Situation<'_> {
 
     /// What concerns all VMs at once, until they are released.
     pub(super) fn of_both_halves(&self) -> Option<Order> {
-        if !self.run.goal.has_two_halves() || self.state.refuse_released(self.run).is_err() {
+        if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
             return None;
         }
         let (peer, again) = (&self.run.peer, "the VMs run where they did; repeat the command");
@@ -163,7 +163,7 @@ impl Situation<'_> {
     pub(super) fn arriving(&self, row: &RunVm) -> Option<Order> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         let node = |member| self.state.members.get(&member).map(|member| member.node.clone());
-        match vm.promotion.filter(|promotion| promotion.order.is_some()) {
+        match vm.promotion.filter(|one| one.order.is_some() || Some(one.id) == row.progress.failover) {
             Some(taken) if step < RunStep::Released => {
                 let (failover, point, node) = (Some(taken.id), Some(taken.point), node(taken.holder));
                 return advance(row, Progress { failover, point, node, ..self.at(row, RunStep::Released) }, None);
@@ -197,7 +197,7 @@ impl Situation<'_> {
         }
     }
 
-    fn writing(&self, row: &RunVm) -> Option<Order> {
+    pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), FOR_EVER) };
         let progress = match signs.written_percent {
             Some(100) => Progress { note: signs.note.clone(), branch: signs.branch, ..self.at(row, RunStep::Prepared) },

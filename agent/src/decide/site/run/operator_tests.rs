@@ -90,7 +90,8 @@ impl World {
         let mut run = self.half(at, Goal::Failback, vms);
         for row in &mut run.vms {
             let failover = self.state(at).vm(row.vm).promotion.map(|promotion| promotion.id);
-            row.progress = Progress { step: RunStep::Finishing, failover, ..Progress::default() };
+            let step = if self.state(at).may_move_in(row.vm) { RunStep::Waiting } else { RunStep::Finishing };
+            row.progress = Progress { step, failover, ..Progress::default() };
         }
         self.change(at, SiteChange::Begin(Box::new(run)))
     }

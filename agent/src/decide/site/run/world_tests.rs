@@ -5,7 +5,7 @@
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::HandOffRequest;
 use landfall_proto::model::{
-    Boot, Command, DepartureState, Found, HandOff, Loss, PromotionId, Rival, Side, SiteChange,
+    Boot, Command, DepartureState, Found, HandOff, HistoryStep, Loss, PromotionId, Rival, Side, SiteChange,
 };
 use landfall_store::state::{Phase, Start as Starts};
 
@@ -130,6 +130,10 @@ impl World {
     /// The node of the VM `number` takes its next step. Returns whether anything has changed.
     pub fn node_acts(&mut self, at: usize, number: usize) -> bool {
         let (vm, guest, before) = (VMS[number], self.guests[at][number], self.sites.states.clone());
+        if before[at].moves_in_as(vm).is_some() {
+            self.move_in(at, number);
+            return guest != self.guests[at][number] || self.state(at).moves_in_as(vm).is_none();
+        }
         let steps = match before[at].vm(vm).primary {
             Some(_) => self.of_primary(at, number),
             None => self.of_replica(at, number),
@@ -143,6 +147,16 @@ impl World {
         has_changed
             || guest != self.guests[at][number]
             || before[at].vm(vm).is_sent() != self.state(at).vm(vm).is_sent()
+    }
+
+    /// Shuts the guest down, or else commits the point of its images.
+    fn move_in(&mut self, at: usize, number: usize) {
+        let guest = &mut self.guests[at][number];
+        if guest.runs {
+            (guest.runs, guest.done_for) = (self.troubles.is_stubborn && number == 1, None);
+        } else {
+            self.change(at, SiteChange::History(Form, VMS[number], HistoryStep::MoveIn(POINT))).unwrap();
+        }
     }
 
     /// Whether the other site takes change sets of `vm`.
@@ -242,7 +256,7 @@ impl World {
         let (vm, guest) = (self.state(at).vm(VMS[number]), self.guests[at][number]);
         let trouble = |code: &str| Some(failure(code, "it fails", "mend it"));
         let (step, fault) = match (vm.departure, vm.promotion) {
-            (Some(_), _) if guest.runs => {
+            _ if guest.runs && (vm.departure.is_some() || self.state(at).moves_in_as(vm.id).is_some()) => {
                 (Step::Stopping, trouble("still_running").filter(|_| self.troubles.is_stubborn))
             }
             (Some(departure), _) if guest.done_for == Some(departure.id) => (Step::Held, None),

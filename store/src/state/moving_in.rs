@@ -1,0 +1,48 @@
+//! A VM that was failed over to its home moves into its own images: one failover ends, and the next begins where it did.
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Level;
+use landfall_proto::model::{Answer, Outcome, PointName, Progress, PromotionId, PromotionState, RunStep, SiteRun};
+use landfall_proto::{Class, Refusal};
+
+use super::{Entry, State, departure_in};
+
+impl State {
+    /// Whether a failback would move `vm`, which is failed over to its home, into its own images.
+    pub fn may_move_in(&self, vm: VmId) -> bool {
+        let Some(promotion) = self.promotions.get(&vm) else { return false };
+        let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
+        let has_moved_in = |run: &SiteRun| departure_in(run, vm) == promotion.id;
+        self.level >= Level(5) && is_open && promotion.order.is_none() && !self.site.runs.values().any(has_moved_in)
+    }
+
+    /// The failover under which `vm` goes on, while a run waits for it to stop and move in.
+    pub fn moves_in_as(&self, vm: VmId) -> Option<PromotionId> {
+        let (run, row) = self.site.run_of(vm).filter(|(run, row)| run.is_moving_in(row))?;
+        let promotion = self.promotions.get(&vm).filter(|promotion| promotion.order.is_none())?;
+        let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
+        let is_due = row.progress.step == RunStep::Stopping && row.progress.failover == Some(promotion.id);
+        (is_open && is_due).then(|| departure_in(run, vm))
+    }
+
+    pub(super) fn move_in(&mut self, entry: Entry, vm: VmId, point: PointName) -> Answer {
+        let Some(id) = self.moves_in_as(vm) else {
+            let message = format!("no run waits for VM {vm} to move into its own images");
+            return Err(Refusal::new(Class::Refused, "run_moved_on", message).remedy("see `landfall site status`"));
+        };
+        if self.is_recovered(vm) {
+            self.site.recovered.put(vm, id);
+        }
+        if let Some(promotion) = self.promotions.edit(&vm) {
+            // What it wrote is in the point now, and no branch would keep that after a cancel.
+            (promotion.id, promotion.point, promotion.state) = (id, point, PromotionState::Completed);
+        }
+        let number = self.site.active().find(|(_, run)| departure_in(run, vm) == id).map(|(number, _)| number);
+        let rows = number.and_then(|number| self.site.runs.edit(&number)).into_iter().flat_map(|run| &mut run.vms);
+        for row in rows.filter(|row| row.vm == vm) {
+            row.progress =
+                Progress { failover: Some(id), point: Some(point), ..row.progress.at(RunStep::Released, entry.at) };
+        }
+        Ok(Outcome::Done)
+    }
+}
