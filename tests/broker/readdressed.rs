@@ -1,6 +1,8 @@
 //! Nodes that get another address: it is changed in their file, their agent is started again, and that is all. Only where
 //! all of them move at the same time has one to be told where another is.
 
+use std::net::TcpListener;
+
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
 
@@ -72,6 +74,37 @@ fn a_replica_server_that_moves_is_found_by_its_primary() {
     let peer = connect(R_CAP, &at(r1, "127.0.0.9")).unwrap();
     assert_eq!(peer["members"][0]["address"], at(r1, "127.0.0.9").as_str(), "{peer}");
     goes_on(r1, WORK);
+}
+
+#[test]
+fn a_tcp_port_that_was_added_after_udp_was_blocked_is_found_by_peer_connect() {
+    // The command tries this port too. Here it stays silent.
+    let Ok(_usual) = TcpListener::bind("127.0.0.44:443") else {
+        return landfall_kit::say_skipped("peer connect over TCP", "it needs port 443 of loopback");
+    };
+    let (p, r) = one_to_one();
+    let [p1, r1] = [&p, &r].map(Cluster::first);
+    goes_on(r1, WORK);
+    // On an address that no other test takes ports of.
+    let tcp = TcpListener::bind("127.0.0.44:0").unwrap().local_addr().unwrap().to_string();
+    for node in [p1, r1] {
+        assert!(node.end_agent().success());
+        // No datagram arrives: the node listens at another address than it announces.
+        let mut file: toml::Table = std::fs::read_to_string(node.config_file()).unwrap().parse().unwrap();
+        file.insert("listen".to_owned(), at(node, "127.0.0.45").into());
+        if node.name() == r1.name() {
+            file.insert("advertise".to_owned(), at(node, "127.0.0.44").into());
+            file.insert("tcp_listen".to_owned(), tcp.clone().into());
+        }
+        std::fs::write(node.config_file(), file.to_string()).unwrap();
+    }
+    [&p, &r].into_iter().for_each(Cluster::start_agents);
+    lists(p1, p1, &p1.address());
+    lists(r1, r1, &at(r1, "127.0.0.44"));
+    assert_eq!(p1.cli(["peer", "list"])[0]["members"][0]["address"], r1.address());
+    p1.cli(["peer", "connect", R_CAP, &tcp]);
+    goes_on(r1, WORK);
+    assert_eq!(p1.cli(["vm", "show", WORK])["route"], "tcp");
 }
 
 #[test]

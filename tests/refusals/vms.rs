@@ -200,6 +200,30 @@ fn a_grown_disk_is_replicated_anew_as_the_remedy_says() {
     assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(&image).unwrap());
 }
 
+#[test]
+fn the_wait_for_a_first_point_ends_if_the_disk_has_shrunk_and_both_sites_say_so() {
+    let r = cluster("R", &["r1"]).start();
+    let p = cluster("P", &["p1"]).start();
+    let node = p.first();
+    up(&r, &p, "T1");
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let image = add(&vm("good"), node).join("vda.raw");
+    let enable = ["vm", "enable", "good", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"];
+    node.cli(enable);
+    node.cli(["vm", "disable", "good"]);
+    OpenOptions::new().write(true).open(&image).unwrap().set_len(1 << 20).unwrap();
+    eventually(SOON, "the new size to be known", || node.cli(["vm", "show", "good"])["disks"][0]["bytes"] == 1 << 20);
+    let failure = node.try_cli(enable).unwrap_err();
+    assert!(failure.exit == 3 && failure.message.starts_with("replication is enabled, but"), "{failure}");
+    assert_eq!(node.cli(["vm", "show", "good"])["fault"]["code"], failure.code);
+    eventually(LONG, "the replica's site to say so", || {
+        let shown = r.first().cli(["vm", "show", "good"]);
+        (shown["health"] == "critical" && shown.to_string().contains("primary_stuck"))
+            .then_some(())
+            .ok_or(shown.to_string())
+    });
+}
+
 /// A file system of 160 MiB, mounted until dropped.
 struct Small<'a>(&'a Path);
 
