@@ -15,6 +15,7 @@ use crate::site;
 use crate::site::{Host, Site};
 use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, reading, replicated, sent_by, shows};
 use crate::trap::{Trap, Victim};
+use crate::whole_site::{sites, typed, until};
 
 const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
 
@@ -267,4 +268,54 @@ fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order()
     let read = (sectors_read(&volume) - read.get()) * 512;
     assert!(read < 8 << 20, "{read} bytes of the volume were read while the VM was off");
     oracle.arrives(&r, "a planned failover");
+}
+
+#[test]
+fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_shutdown() {
+    let test = "a full scratch folder in a planned failover";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let host = &site.hosts()[0];
+    let (r, p) = clusters(&site);
+    let scratch = site.shared("vms-p1/.landfall/scratch");
+    host.run("mount", &["-t", "tmpfs", "-o", "size=3G,mode=711", "tmpfs", path(&scratch)]);
+    let (machine, mut oracle) = mixed(&site, host, &volume, 4);
+    replicated(&r, &p);
+    allow_return(&p);
+    is_idle(p.first());
+    let trap = Trap::set(host, "shutdown");
+    std::thread::scope(|scope| {
+        scope.spawn(|| p.first().cli(["failover", "planned", MAIL, "--yes", "--wait"]));
+        let _trap = trap.sprung();
+        DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
+        assert!(host.virsh(&["domjobinfo", MAIL]).contains("Backup"));
+        let fill = "mount -o remount,size=32M \"$0\" && ! cat /dev/zero >\"$0/filler\"";
+        host.run("/bin/sh", &["-c", fill, path(&scratch)]);
+        eventually(LONG, "the job to be given up", || host.virsh(&["domjobinfo", MAIL]).contains("None"));
+        // No scratch file names these.
+        DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
+        host.virsh(&["destroy", MAIL, "--graceful"]);
+    });
+    oracle.arrives(&r, "the failover");
+}
+
+#[test]
+fn a_planned_move_waits_for_a_guest_whose_shutdown_outlasts_cycles() {
+    let test = "a slow shutdown in a move";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let host = &site.hosts()[0];
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 5000");
+    let (machine, mut oracle) = mixed(&site, host, &volume, 4);
+    replicated(&r, &p);
+    let p1 = p.first();
+    typed(p1, "site failover Home --yes --no-wait");
+    eventually(LONG, "two tries to find the VM held", || {
+        assert_eq!(p1.cli(["vm", "show", MAIL])["fault"], Value::Null);
+        p1.log().matches("is being read already").count() >= 2
+    });
+    oracle.write(&machine, "vdb");
+    host.virsh(&["destroy", MAIL, "--graceful"]);
+    assert_eq!(until(p1, "site status last", |run| run["state"] != "running")["state"], "succeeded");
+    oracle.arrives(&p, "the move");
 }

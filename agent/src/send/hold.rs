@@ -60,6 +60,15 @@ impl Sender {
         (self.interval() * PATIENCE).max(least)
     }
 
+    /// Whether a planned failover holds the VM over its shutdown, which has a deadline of its own. Then no fault is shown:
+    /// a move gives up on one that lasts.
+    pub(super) fn waits_for_shutdown(&self, trouble: &Trouble) -> bool {
+        let is_read = matches!(trouble, Trouble::Here(refusal) if refusal.code == "vm_frozen");
+        let waits = is_read && self.node.state().vm(self.primary.vm.id).departure.is_some();
+        self.figures.send_if_modified(|figures| waits && figures.fault.take().is_some());
+        waits
+    }
+
     pub(super) fn busy_wait(&self) -> BusyWait {
         BusyWait { figures: self.figures.clone(), quiet: self.quiet_while_busy() }
     }

@@ -236,7 +236,8 @@ impl Sender {
                 Trouble::NotHere => line.at = None,
                 _ => {}
             }
-            if hold::is_busy(&trouble) && self.node.outside.clock.now().since(began) < self.quiet_while_busy() {
+            let is_early = self.node.outside.clock.now().since(began) < self.quiet_while_busy();
+            if self.waits_for_shutdown(&trouble) || (hold::is_busy(&trouble) && is_early) {
                 self.activity(Activity::Waiting);
                 sleep(busy::PAUSE).await;
                 continue;
