@@ -9,7 +9,7 @@ use landfall_kit::table::{Aim, Row, Unit};
 use super::disks::{self, GIB, MIB, WRITES, flush, scatter};
 use super::processor::Cost;
 use super::sites::Sites;
-use crate::machine::path;
+use crate::machine::{Machine, path};
 use crate::product::{Sample, setting};
 use crate::site::outcome;
 
@@ -27,10 +27,40 @@ const STEPS: [(&str, f64); 4] = [
 /// A step of one program: its cost, and the bytes that it has sent or stored.
 type Measured = (Cost, u64);
 
+fn is_installed() -> bool {
+    let version = outcome(Command::new("virtnbdbackup").arg("--version"));
+    version
+        .inspect_err(|_| landfall_kit::say_skipped("the rows beside virtnbdbackup", "they need virtnbdbackup"))
+        .is_ok()
+}
+
+/// Scattered writes to the full raw disk of 1 GiB that `machine` has. virtnbdbackup can only copy such a disk whole.
+pub fn on_raw_disk(sites: &Sites, machine: &Machine<'_>) -> Option<Row> {
+    if !is_installed() {
+        return None;
+    }
+    let mut own = Sample::default();
+    let mut floor = Sample::default();
+    for turn in 0..ROUNDS as u64 {
+        let other = Backups::new(sites);
+        let (cost, cycle) = sites.change(machine, || {
+            scatter(machine, GIB, turn);
+            flush(machine);
+            let (cost, bytes) = other.take(&["-d", &machine.name, "-l", "copy", "--raw"]);
+            assert!(bytes >= GIB, "the backup has the disk");
+            floor.time(cost.time);
+            fs::remove_dir_all(&other.folder).expect("a folder of the bench");
+        });
+        assert_eq!(cycle.sent_bytes, WRITES * 4096, "a change set is what was changed");
+        own.time(cost.time);
+    }
+    let name = "1,000 scattered 4 KiB of 1 GiB, raw: p50 (floor: virtnbdbackup)";
+    Some(Row::figure(name, Unit::Micros, own.p50()).over(floor.p50()))
+}
+
 /// The median of each figure, with virtnbdbackup's as the floor.
 pub fn rows() -> Vec<Row> {
-    if outcome(Command::new("virtnbdbackup").arg("--version")).is_err() {
-        landfall_kit::say_skipped("the rows beside virtnbdbackup", "they need virtnbdbackup");
+    if !is_installed() {
         return Vec::new();
     }
     let rounds: Option<Vec<_>> = (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round()).collect();
@@ -53,16 +83,16 @@ pub fn rows() -> Vec<Row> {
 fn round() -> Option<[[Measured; 2]; 4]> {
     let sites = Sites::start(None, None)?;
     let machine = sites.paused_with(VM, |machine| disks::make_full(machine, GIB));
-    let other = Backups { sites: &sites, folder: sites.site.shared("backups"), work: sites.site.shared("work") };
+    let other = Backups::new(&sites);
 
-    let full = other.take("full");
+    let full = other.take(&["-d", VM, "-l", "full"]);
     let (cost, cycle) = sites.first_copy(VM);
     let change = |bytes: u64, write: &dyn Fn()| {
         let mut increment = None;
         let (cost, cycle) = sites.change(&machine, || {
             write();
             flush(&machine);
-            increment = Some(other.take("inc"));
+            increment = Some(other.take(&["-d", VM, "-l", "inc"]));
         });
         assert_eq!(cycle.sent_bytes, bytes, "a change set is what was changed");
         [(cost, cycle.wire_bytes), increment.expect("a backup")]
@@ -82,17 +112,21 @@ struct Backups<'a> {
     work: PathBuf,
 }
 
-impl Backups<'_> {
+impl<'a> Backups<'a> {
+    fn new(sites: &'a Sites) -> Self {
+        Self { sites, folder: sites.site.shared("backups"), work: sites.site.shared("work") }
+    }
+
     fn bytes(&self) -> u64 {
         let files = fs::read_dir(&self.folder).expect("a folder of the bench").flatten();
         let data = files.filter(|file| file.path().extension().is_some_and(|ending| ending == "data"));
         data.map(|file| file.metadata().expect("a backup").len()).sum()
     }
 
-    fn take(&self, level: &str) -> Measured {
+    fn take(&self, what: &[&str]) -> Measured {
         let (before, socket) = (self.bytes(), self.work.join("backup.sock"));
         let places = ["-o", path(&self.folder), "-S", path(&self.work), "-f", path(&socket)];
-        let words = [&["-U", "qemu:///system", "--noprogress", "-d", VM, "-l", level], &places[..]].concat();
+        let words = [&["-U", "qemu:///system", "--noprogress"], what, &places[..]].concat();
         let cost = self.sites.cost(|| drop(self.sites.home().run("virtnbdbackup", &words)));
         (cost, self.bytes() - before)
     }

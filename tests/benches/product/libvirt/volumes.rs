@@ -52,6 +52,7 @@ pub fn rows() -> Vec<Row> {
         Row::figure(&format!("1,000 scattered 4 KiB of {gib} GiB, raw: p50 (floor: qcow2)"), Unit::Micros, own);
     let small = paused(&sites, "small", "raw", GIB, GIB);
     sites.first_copy("small");
+    let beside = super::backup::on_raw_disk(&sites, &small);
     let compared = after_cold_start(&sites, &small);
     let [large, small] = [&raw, &small].map(|machine| time_off(&sites, machine));
     let off =
@@ -59,12 +60,13 @@ pub fn rows() -> Vec<Row> {
     drop(sites);
     let idle =
         Row::figure("an idle cycle, raw: processor time of the sending host (floor: qcow2)", Unit::Micros, idle("raw"));
-    vec![
+    let rows = [
         scattered.over(floor).aim(Aim::TimesFloor(1.0)),
         idle.over(self::idle("qcow2")).aim(Aim::Value(15e3)),
         compared,
         off.over(small).aim(Aim::TimesFloor(1.2)),
-    ]
+    ];
+    rows.into_iter().chain(beside).collect()
 }
 
 fn after_cold_start(sites: &Sites, machine: &Machine<'_>) -> Row {
