@@ -7,6 +7,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
+use landfall_store::state::departure_in;
 use landfall_store::state::keep_what_runs_at;
 
 use super::release;
@@ -206,10 +207,18 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
+        // It goes on under another id, whose notice follows. The old copy must stay barred until then.
+        None if look && has_moved_in(state, vm) => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,
     }
+}
+
+/// Whether the failover of `vm` began when it moved into its own images, and still stands.
+fn has_moved_in(state: &State, vm: VmId) -> bool {
+    let promotion = state.vm(vm).promotion.filter(|one| one.order.is_none() && !one.state.is_over());
+    promotion.is_some_and(|one| state.site.runs.values().any(|run| departure_in(run, vm) == one.id))
 }
 
 /// `from` runs the branch that is kept: this cluster's gives way.
