@@ -112,13 +112,16 @@ fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_
         let [raw, disk] = ["vda.raw", "vda.qcow2"].map(|name| vm.folder.join(name));
         fs::write(&raw, blank()).unwrap();
         image(&["convert", "-O", "qcow2", path(&raw), path(&disk)]);
-        vm.define(&[Disk::of("vda", &disk)], "");
+        vm.define(&[Disk::of("vda", &disk), Disk::of("vdb", &vm.image("vdb", "2M"))], "");
         home.virsh(&["start", &vm.name]);
     }
     let write = |host, number: u8| {
         let place = format!("-f {}k 4k", 4 * number);
         ["db", "grown"].into_iter().for_each(|vm| Machine::at(&site, host, vm).write("vda", number, &place));
     };
+    eventually(LONG, "`db` to be protected", || {
+        p1.try_cli(["vm", "enable", "db", "--to", r.cap(), "--exclude", "vdb"])
+    });
     eventually(LONG, "both to be protected", || p1.cli(["site", "protect"])["replicated"] == 2);
     are_sent(r1, 2);
     typed(p1, "site failover Home --yes");
@@ -141,9 +144,11 @@ fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_
     typed(p1, "site failback --yes");
     assert_eq!((source(home, "db", "vda"), home.virsh(&["domstate", "db"])), (own.clone(), "running".to_owned()));
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 1 4k 4k", "-c", "read -P 2 8k 4k", &own]);
+    assert_eq!(source(home, "db", "vdb"), path(&vms[0].folder.join("vdb.qcow2")));
     assert!(home.virsh(&["dominfo", "db"]).contains("98304 KiB") && !Path::new(&former).exists());
     let notes = p1.cli(["site", "status", "last"])["vms"][1]["notes"].to_string();
     assert!(notes.contains("was resized since the failover"), "{notes}");
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 2 8k 4k", &source(home, "grown", "vda")]);
+    assert!(!r1.log().contains("failover_merged"), "an old copy was free to start while its VM moved in");
     are_sent(r1, 2);
 }

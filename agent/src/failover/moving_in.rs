@@ -40,11 +40,14 @@ impl Failover {
         let listed = self.node.vms.service()?.list().await?;
         let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
         let report = report.ok_or_else(|| unusable("its failover has not started it".to_owned()))?;
+        // No point has these: they are the VM's own already, and stay so.
+        let excluded = self.regained_disks(replica, |_| true).await?;
         let (this, replica) = (self.clone(), replica.clone());
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         blocking(move || {
             let folder = store.begin_run(id, point, false)?;
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+            let images = images.filter(|image| !excluded.contains(&image.target));
             let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
             // Once for the change set, and once for the point.
             this.replicas.check_reserve(&replica, written.saturating_mul(2))?;
@@ -75,6 +78,8 @@ impl Failover {
                 .await?;
         self.replicas.record(vm, run.replica.epoch, &store);
         drop(store);
+        // The run would take a report of before the shutdown for its next start.
+        self.node.vms.until_reported(vm, false).await;
         self.node.proposer.commit(command_of(vm, HistoryStep::MoveIn(point))).await.map(drop)
     }
 
