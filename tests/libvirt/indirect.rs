@@ -8,14 +8,15 @@ use landfall_kit::sim::SeededRandom;
 use landfall_kit::{rounds, seed};
 use serde_json::json;
 
-use crate::clustering::{Ceph, Encrypted, has};
+use crate::clustering::{Ceph, Encrypted, has, iscsi};
 use crate::machine::{Machine, path, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::site::{Host, Site, Users};
+use crate::site_histories::files::blank;
 use crate::site_with;
 use crate::stage::{LONG, MAIL, R_CAP, goes_on, listed, reading, shows};
 use crate::trap::{Trap, Victim};
-use crate::whole_site::sites;
+use crate::whole_site::{are_sent, sites, typed, until};
 
 const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
 
@@ -191,4 +192,29 @@ fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
     assert!(done["vms"][0]["notes"].to_string().contains("was changed after the VM had left"), "{done}");
     ["read -P 0x77 3M 4k", "read -P 0x22 1M 1M"].into_iter().for_each(|command| vm.ceph.io(MAIL, command));
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 0x33 1M 1M", path(&vm.machine.folder.join("mail-vda.qcow2"))]);
+}
+
+#[test]
+fn a_vm_comes_home_to_iscsi_and_is_tracked_there() {
+    let test = "iSCSI by URL";
+    let is_possible = has(test, &["tgt", "qemu-block-extra"]);
+    let Some(site) = is_possible.then(|| site_with(test, &["p1", "r1"], Users::Nobody)).flatten() else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
+    let machine = Machine::at(&site, home, MAIL);
+    let unit = machine.folder.join("unit");
+    fs::write(&unit, blank()).unwrap();
+    machine.define(&[], &iscsi(home, &unit, "vda"));
+    home.virsh(&["start", MAIL]);
+    let disks = home.virsh(&["domblklist", MAIL]);
+    until(p.first(), "site protect", |done| done["replicated"] == 1);
+    are_sent(r.first(), 1);
+    machine.write("vda", 1, "-f 4k 4k");
+    typed(p.first(), "site failover Home --yes");
+    Machine::at(&site, away, MAIL).write("vda", 2, "-f 8k 4k");
+    until(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    typed(r.first(), "site failback --yes");
+    assert_eq!(home.virsh(&["domblklist", MAIL]), disks);
+    home.run("qemu-io", &["-r", "-f", "raw", "-c", "read -P 1 4k 4k", "-c", "read -P 2 8k 4k", path(&unit)]);
+    shows(p.first(), "a cycle that reads nothing", |shown| reading(shown, "vda") == Some((true, 0)));
 }

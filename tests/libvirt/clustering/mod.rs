@@ -1,4 +1,4 @@
-//! What clusters have beside libvirt: a real Ceph, encrypted images, and a real Pacemaker.
+//! What clusters have beside libvirt: a real Ceph, an iSCSI target, encrypted images, and a real Pacemaker.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ fn secret(hosts: &[Host], name: &str, (kind, usage): (&str, &str), value: &[&str
     format!("<secret type='{kind}' uuid='{}'/>", uuid(name))
 }
 
-fn disk(kind: &str, format: &str, source: &str, target: &str) -> String {
+pub fn disk(kind: &str, format: &str, source: &str, target: &str) -> String {
     format!(
         "<disk type='{kind}' device='disk'><driver name='qemu' type='{format}'/>{source}<target dev='{target}' \
          bus='virtio'/></disk>"
@@ -63,6 +63,11 @@ impl<'a> Ceph<'a> {
     /// Makes the volume `name` out of a raw file. Gives it as the disk `target`.
     pub fn volume(&self, name: &str, content: &Path, target: &str) -> String {
         self.host.run("rbd", &["-c", path(&self.settings), "import", path(content), &format!("vms/{name}")]);
+        self.disk(name, target)
+    }
+
+    /// The volume `name` as the disk `target`.
+    pub fn disk(&self, name: &str, target: &str) -> String {
         let source = format!(
             "<source protocol='rbd' name='vms/{name}'><host name='{}'/><auth username='qemu'>{}</auth></source>",
             self.host.address(),
@@ -78,6 +83,19 @@ impl<'a> Ceph<'a> {
         let only_reads: &[&str] = if command.starts_with("read") { &["-r"] } else { &[] };
         self.host.run("qemu-io", &[only_reads, &["-f", "raw", "-c", command, &volume]].concat());
     }
+}
+
+/// Serves a raw file by iSCSI at `host`, until that ends. Gives it as the disk `target`.
+pub fn iscsi(host: &Host, file: &Path, target: &str) -> String {
+    const NAME: &str = "iqn.2026-01.com.example:vms";
+    host.run("/bin/sh", &["-c", "tgtd --foreground >\"$0/tgtd.log\" 2>&1 &", path(host.folder())]);
+    let set =
+        |words: &str| outcome(host.command("tgtadm").args(["--lld", "iscsi", "--tid", "1"]).args(words.split(' ')));
+    eventually(LONG, "the target", || set(&format!("--mode target --op new --targetname {NAME}")));
+    set(&format!("--mode logicalunit --op new --lun 1 --backing-store {}", file.display())).unwrap();
+    set("--mode target --op bind --initiator-address ALL").unwrap();
+    let source = format!("<source protocol='iscsi' name='{NAME}/1'><host name='{}'/></source>", host.address());
+    disk("network", "raw", &source, target)
 }
 
 /// An image that QEMU encrypts.
@@ -145,8 +163,9 @@ impl<'a> Pacemaker<'a> {
         }
         let this = Self(hosts);
         let set = |name, value| outcome(hosts[0].command("crm_attribute").args(["-n", name, "-v", value]));
-        eventually(LONG, "Pacemaker to take a setting", || set("stonith-enabled", "false"));
         eventually(LONG, "its hosts", || this.status().matches(r#" online="true""#).count() == hosts.len());
+        // Not earlier: a host that is just joining may miss it for good.
+        eventually(LONG, "Pacemaker to take a setting", || set("stonith-enabled", "false"));
         this
     }
 
