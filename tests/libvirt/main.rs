@@ -9,6 +9,7 @@
 mod application;
 mod backups;
 mod clustering;
+mod debian;
 mod definition;
 mod demo;
 mod events;

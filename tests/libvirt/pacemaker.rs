@@ -1,15 +1,16 @@
-//! VMs that a real Pacemaker runs on two hosts: one from Ceph, one from a block device.
+//! VMs that a real Pacemaker runs on two hosts: Debian with a database from Ceph, and a small one from a block device.
 
 use std::fs;
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::volume::Volume;
 use serde_json::json;
 
 use crate::clustering::{Ceph, Pacemaker, has};
+use crate::debian::{self, Purpose, Row};
 use crate::machine::{Machine, xml};
 use crate::site;
-use crate::site::Host;
+use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
 use crate::stage::LONG;
 use crate::whole_site::{are_sent, column, sites, typed, until};
@@ -28,78 +29,138 @@ fn is_sent_by(node: &Node, vm: &str, host: &str, state: &str) {
     });
 }
 
+/// For each boot that has committed rows, whether the row of its shutdown is there.
+fn shutdowns(rows: &[Row]) -> Vec<bool> {
+    rows.chunk_by(|one, next| one.boot == next.boot).map(|boot| boot.last().unwrap().is_last).collect()
+}
+
+struct Story<'a> {
+    site: &'a Site,
+    pacemaker: Pacemaker<'a>,
+    r: Cluster,
+    p: Cluster,
+    volume: Volume,
+    /// What the database was last seen to have.
+    rows: Vec<Row>,
+}
+
+impl Story<'_> {
+    /// The database goes on at `host` with every row, also with those of its `stops` shutdowns.
+    #[track_caller]
+    fn has_every_row(&mut self, host: &Host, stops: usize) {
+        self.rows = debian::rows_after(host, "db", &self.rows);
+        println!("{} rows at {}", self.rows.len(), host.name());
+        assert_eq!(shutdowns(&self.rows), [vec![true; stops], vec![false]].concat());
+    }
+
+    fn write(&self, host: &Host, pattern: u8) {
+        Machine::at(self.site, host, "files").write("vda", pattern, &format!("-f {}k 4k", 4 * pattern));
+    }
+
+    /// Pacemaker runs both from their own volumes, and that of `files` has the writes up to `last`.
+    fn are_home(&self, last: u8) {
+        let first = &self.site.hosts()[0];
+        for (vm, source) in VMS.into_iter().zip(["vms/db", &self.volume.device]) {
+            self.pacemaker.runs(vm, Some("p1"));
+            eventually(LONG, "it to be transient again", || is_transient(first, vm));
+            assert_eq!(Vec::from_iter(first.virsh(&["domblklist", vm]).split_whitespace()), ["vda", source]);
+        }
+        for pattern in 1..=last {
+            let read = format!("read -P {pattern} {}k 4k", 4 * pattern);
+            first.run("qemu-io", &["-U", "-r", "-f", "raw", "-c", &read, &self.volume.device]);
+        }
+        are_sent(self.r.first(), 2);
+    }
+
+    fn protect_and_migrate(&mut self) {
+        let [first, second, _] = self.site.hosts() else { panic!("three hosts") };
+        self.has_every_row(first, 0);
+        until(self.p.first(), "site protect", |done| done["replicated"] == 2);
+        are_sent(self.r.first(), 2);
+        for (vm, host) in [("files", "p2"), ("db", "p2"), ("files", "p1")] {
+            self.pacemaker.change(vm, &["--move", "--node", host]);
+            self.pacemaker.runs(vm, Some(host));
+            self.pacemaker.change(vm, &["--clear"]);
+            is_sent_by(self.p.first(), vm, host, "running");
+        }
+        self.has_every_row(second, 0);
+
+        let p1 = self.p.first();
+        typed(p1, "vm stop db");
+        self.pacemaker.runs("db", None);
+        is_sent_by(p1, "db", "p2", "stopped");
+        typed(p1, "vm start db");
+        self.pacemaker.runs("db", Some("p1"));
+        eventually(LONG, "no domain to stay behind", || second.try_virsh(&["domstate", "db"]).is_err());
+        is_sent_by(p1, "db", "p1", "running");
+        self.has_every_row(first, 1);
+    }
+
+    fn move_away_and_home(&mut self) {
+        let [first, second, away] = self.site.hosts() else { panic!("three hosts") };
+        self.write(first, 1);
+        typed(self.p.first(), "site failover Home --yes");
+        self.has_every_row(away, 2);
+        self.write(away, 2);
+        away.virsh(&["setmaxmem", "db", "640M", "--config"]);
+        // Somebody has not heard of it.
+        self.pacemaker.enable("files");
+        VMS.into_iter().for_each(|vm| self.pacemaker.runs(vm, None));
+        assert!([first, second].iter().all(|host| host.virsh(&["list", "--name"]).is_empty()));
+
+        until(self.r.first(), "site failback --dry-run", |plan| plan.to_string().contains("not in Pacemaker's file"));
+        typed(self.r.first(), "site failback --yes");
+        self.are_home(2);
+        self.has_every_row(first, 3);
+    }
+
+    /// The line is cut, and both sites run the VMs. Then Pacemaker loses an old copy, and does not start it again.
+    fn run_twice_and_come_home(&self) {
+        let [first, second, away] = self.site.hosts() else { panic!("three hosts") };
+        let p1 = self.p.first();
+        self.p.nodes().iter().for_each(Node::kill_agent);
+        eventually(LONG, "the failover", || self.r.first().try_cli(["site", "failover", "Home", "--yes", "--no-wait"]));
+        until(self.r.first(), "site status last", |run| run["state"] == "succeeded");
+        // Only rows of the last boot may be lost.
+        let safe = self.rows.iter().rposition(|row| row.is_last).unwrap();
+        let rows = debian::rows_after(away, "db", &self.rows[..=safe]);
+        self.write(away, 3);
+        self.p.start_agents();
+        until(p1, "vm list", |vms| column(vms, "phase") == json!(["branched", "branched"]));
+        let file = format!("{}/domain.xml", self.site.shared("files").display());
+        let create = ["create", &file, "--paused", "--autodestroy"];
+        eventually(LONG, "the lock", || second.try_virsh(&create).is_err_and(|said| said.contains("has the right")));
+        first.kill_qemu("files");
+        self.pacemaker.runs("files", None);
+        until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+        typed(p1, "site failback --yes");
+        self.are_home(3);
+        assert_eq!(shutdowns(&debian::rows_after(first, "db", &rows)[rows.len()..]), [true, false]);
+    }
+}
+
 #[test]
 fn pacemakers_vms_are_protected_as_they_run_move_away_and_come_home_to_it() {
     let test = "Pacemaker's VMs";
-    let is_possible = has(test, &[&Ceph::PACKAGES[..], &Pacemaker::PACKAGES].concat());
+    let is_possible = has(test, &[&Ceph::PACKAGES[..], &Pacemaker::PACKAGES, &["mmdebstrap"]].concat());
     let Some(site) = is_possible.then(|| site(test, &["p1", "p2", "r1"])).flatten() else { return };
     let Some(volume) = Volume::new(test, blank().len() as u64) else { return };
-    let ([first, second, away], hosts) = (site.hosts(), &site.hosts()[..2]) else { panic!("three hosts") };
-    let (pacemaker, ceph) = (Pacemaker::start(hosts), Ceph::start(&site, hosts));
-    let (r, p) = sites(&site, "interval_ms = 1500\nminute_ms = 2000");
-    let (r1, p1) = (r.first(), p.first());
-    let guest = site.shared("db").join("guest");
-    [&guest, std::path::Path::new(&volume.device)].into_iter().for_each(|disk| fs::write(disk, blank()).unwrap());
+    let hosts = &site.hosts()[..2];
+    let [db, files] = VMS.map(|vm| Machine::at(&site, &hosts[0], vm));
+    let system = debian::disk(&db, "raw");
+    let pacemaker = Pacemaker::start(hosts);
+    let on_ceph = Ceph::start(&site, hosts).volume("db", &system, "vda");
+    fs::write(&volume.device, blank()).unwrap();
     let block = format!("<disk type='block'><source dev='{}'/><target dev='vda' bus='virtio'/></disk>", volume.device);
-    for (vm, disk) in VMS.into_iter().zip([ceph.volume("db", &guest, "vda"), block]) {
+    let domains = [debian::described(&db, Purpose::Database, &[], &on_ceph), xml("files", &[], &block)];
+    for (vm, described) in [db, files].iter().zip(domains) {
         // Its agent finds the name only on a line of its own.
-        let described = xml(vm, &[], &disk).replace("<name>", "\n<name>").replace("</name>", "</name>\n");
-        pacemaker.add(vm, &Machine::at(&site, first, vm).file("domain.xml", &described), 60);
+        let described = described.replace("<name>", "\n<name>").replace("</name>", "</name>\n");
+        pacemaker.add(&vm.name, &vm.file("domain.xml", &described), 110);
     }
-    let write = |host, vm, pattern: u8| {
-        Machine::at(&site, host, vm).write("vda", pattern, &format!("-f {}k 4k", 4 * u32::from(pattern)))
-    };
-    let place = |pattern: u8| format!("read -P {pattern} {}k 4k", 4 * u32::from(pattern));
-    until(p1, "site protect", |done| done["replicated"] == 2);
-    are_sent(r1, 2);
-
-    pacemaker.change("db", &["--move", "--node", "p2"]);
-    pacemaker.runs("db", Some("p2"));
-    pacemaker.change("db", &["--clear"]);
-    is_sent_by(p1, "db", "p2", "running");
-    typed(p1, "vm stop db");
-    pacemaker.runs("db", None);
-    is_sent_by(p1, "db", "p2", "stopped");
-    typed(p1, "vm start db");
-    pacemaker.runs("db", Some("p1"));
-    eventually(LONG, "no domain to stay behind", || second.try_virsh(&["domstate", "db"]).is_err());
-    is_sent_by(p1, "db", "p1", "running");
-
-    VMS.into_iter().for_each(|vm| write(first, vm, 1));
-    typed(p1, "site failover Home --yes");
-    VMS.into_iter().for_each(|vm| write(away, vm, 2));
-    away.virsh(&["setmaxmem", "db", "96M", "--config"]);
-    // Somebody has not heard of it.
-    pacemaker.enable("files");
-    VMS.into_iter().for_each(|vm| pacemaker.runs(vm, None));
-    assert!(hosts.iter().all(|host| host.virsh(&["list", "--name"]).is_empty()));
-
-    until(r1, "site failback --dry-run", |plan| plan.to_string().contains("not in Pacemaker's file"));
-    typed(r1, "site failback --yes");
-    for vm in VMS {
-        pacemaker.runs(vm, Some("p1"));
-        eventually(LONG, "it to be transient again", || is_transient(first, vm));
-    }
-    for pattern in [1, 2] {
-        ceph.io("db", &place(pattern));
-        first.run("qemu-io", &["-U", "-r", "-f", "raw", "-c", &place(pattern), &volume.device]);
-    }
-    are_sent(r1, 2);
-
-    // The line is cut, and both sites run the VMs. Then Pacemaker loses an old copy, and does not start it again.
-    p.nodes().iter().for_each(Node::kill_agent);
-    eventually(LONG, "the failover", || r1.try_cli(["site", "failover", "Home", "--yes"]));
-    VMS.into_iter().for_each(|vm| write(away, vm, 3));
-    p.start_agents();
-    until(p1, "vm list", |vms| column(vms, "phase") == json!(["branched", "branched"]));
-    let file = format!("{}/domain.xml", site.shared("files").display());
-    let create = ["create", &file, "--paused", "--autodestroy"];
-    eventually(LONG, "the lock", || second.try_virsh(&create).is_err_and(|said| said.contains("has the right")));
-    first.kill_qemu("files");
-    pacemaker.runs("files", None);
-    until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    typed(p1, "site failback --yes");
-    VMS.into_iter().for_each(|vm| pacemaker.runs(vm, Some("p1")));
-    ceph.io("db", &place(3));
-    first.run("qemu-io", &["-U", "-r", "-f", "raw", "-c", &place(3), &volume.device]);
+    let (r, p) = sites(&site, "interval_ms = 5000\nminute_ms = 30000");
+    let mut story = Story { site: &site, pacemaker, r, p, volume, rows: Vec::new() };
+    story.protect_and_migrate();
+    story.move_away_and_home();
+    story.run_twice_and_come_home();
 }

@@ -8,10 +8,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use landfall_kit::process::{Cluster, Node, eventually};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::debian::{self, Purpose};
 use crate::guest::{PACKAGES, System};
-use crate::machine::{Disk, Machine, path, uuid, xml};
+use crate::machine::{Disk, Machine, path, uuid};
 use crate::site::{Host, Site, Users, outcome};
 use crate::site_with;
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP};
@@ -145,18 +146,7 @@ impl<'a> Story<'a> {
 
 /// What a script prints in the guest.
 fn in_guest(host: &Host, script: &str) -> String {
-    let ask = |command: &str, arguments: Value| {
-        let question = json!({"execute": command, "arguments": arguments}).to_string();
-        let answer =
-            eventually(LONG, command, || host.try_virsh(&["qemu-agent-command", "web", "--timeout", "20", &question]));
-        serde_json::from_str::<Value>(&answer).unwrap()["return"].clone()
-    };
-    let script = format!("exec 2>&1; {script}");
-    let started = ask("guest-exec", json!({"path": "/bin/sh", "arg": ["-c", script], "capture-output": true}));
-    let ended = eventually(LONG, "the script to end", || {
-        Some(ask("guest-exec-status", started.clone())).filter(|one| one["exited"] == true)
-    });
-    host.run("/bin/sh", &["-c", "echo \"$0\" | base64 -d", ended["out-data"].as_str().unwrap_or_default()])
+    debian::run(host, "web", script)
 }
 
 fn can_run(test: &str) -> bool {
@@ -285,37 +275,14 @@ fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
     });
 }
 
-/// Debian with four adapters, as `guest/debian.sh` makes it.
-fn debian<'a>(site: &Site, host: &'a Host) -> Machine<'a> {
-    let made = Path::new(PACKAGES).with_file_name("debian");
-    if !made.join("disk.qcow2").exists() {
-        outcome(Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest/debian.sh")).arg(&made))
-            .unwrap();
-    }
-    let web = Machine::at(site, host, "web");
-    let [kernel, initrd, disk] = ["kernel", "initrd", "disk.qcow2"].map(|name| {
-        fs::copy(made.join(name), web.folder.join(name)).unwrap();
-        web.folder.join(name)
-    });
-    let adapters: String = (1..=4).map(|number| adapter(&format!("52:54:00:aa:bb:0{number}"))).collect();
-    let from = format!(
-        "<kernel>{}</kernel><initrd>{}</initrd><cmdline>root=/dev/vda rw quiet net.ifnames=0 mitigations=off</cmdline></os>",
-        kernel.display(),
-        initrd.display()
-    );
-    let described = xml("web", &[Disk::of("vda", &disk)], &format!("{adapters}{AGENT}"));
-    host.virsh(&["define", path(&web.file("domain.xml", &described.replace(">64<", ">512<").replace("</os>", &from)))]);
-    host.virsh(&["start", "web"]);
-    web
-}
-
 #[test]
 fn debian_gets_its_addresses_under_each_manager_and_its_disk_stays_as_it_is() {
     let test = "Debian gets its addresses under each manager";
     let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody).filter(|_| can_run(test)) else { return };
     let story = Story::new(&site, "minute_ms = 30000");
     let (home, r1) = (&site.hosts()[0], story.r.first());
-    let _web = debian(&site, home);
+    let adapters: String = (1..=4).map(|number| adapter(&format!("52:54:00:aa:bb:0{number}"))).collect();
+    debian::start(&Machine::at(&site, home, "web"), Purpose::Web, &adapters);
     let configuration =
         "cat /etc/network/interfaces /etc/netplan/* /etc/NetworkManager/system-connections/* /etc/resolv.conf";
     let before = in_guest(home, &format!("systemctl is-system-running --wait >/dev/null; {configuration}"));

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # debian.sh FOLDER: makes a Debian guest without cloud-init: FOLDER/kernel, initrd and disk.qcow2. Each adapter has another
 # manager: eth0 ifupdown, eth1 systemd-networkd through netplan, eth2 NetworkManager, eth3 ifupdown's DHCP client.
+# Booted into database.target, it starts no network, and commits a numbered row each second and one at its shutdown.
 set -euo pipefail
 PATH="$PATH:/usr/sbin:/sbin"
 mkdir -p "$1"
 folder=$(realpath "$1") root=$(realpath "$1")/system
 packages=systemd-sysv,udev,dbus,kmod,linux-image-cloud-amd64,qemu-guest-agent,iproute2,busybox
-packages+=,ifupdown,isc-dhcp-client,netplan.io,network-manager
+packages+=,ifupdown,isc-dhcp-client,netplan.io,network-manager,sqlite3
 rm -rf --one-file-system "$root"
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
 unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io --include="$packages" bookworm "$root" "$mirror"
@@ -56,6 +57,26 @@ echo Maintenance | put index.html
 printf '[Service]\nExecStart=/bin/busybox httpd -f -h /\n' | put etc/systemd/system/web.service
 ln -s ../web.service etc/systemd/system/multi-user.target.wants/
 rm -f etc/systemd/system/timers.target.wants/*
+
+put usr/bin/sql 755 <<'END'
+#!/bin/sh
+exec sqlite3 -cmd '.timeout 60000' /var/lib/entries.db "$@"
+END
+chroot . sql 'CREATE TABLE entries (number INTEGER PRIMARY KEY, boot TEXT, is_last INTEGER)'
+put usr/bin/commit-rows 755 <<'END'
+#!/bin/bash
+boot=$(</proc/sys/kernel/random/boot_id)
+row() { echo "INSERT INTO entries VALUES (NULL, '$boot', $1);"; }
+# One process for all rows: starting a program is slow without KVM.
+exec > >(sql)
+trap 'ends=yes' TERM
+until [[ $ends ]]; do row 0 && sleep 1; done
+row 1
+exec >&-
+wait $!
+END
+printf '[Service]\nExecStart=/usr/bin/commit-rows\nKillMode=mixed\n' | put etc/systemd/system/rows.service
+printf '[Unit]\nWants=basic.target rows.service dbus.service systemd-logind.service\nAllowIsolate=yes\n' | put etc/systemd/system/database.target
 
 mv boot/vmlinuz-* "$folder/kernel"
 mv boot/initrd.img-* "$folder/initrd"
