@@ -7,10 +7,11 @@ use std::time::Instant;
 use landfall_kit::process::eventually;
 
 use super::History;
-use super::files::{BLOCK, Content, STRIPE, blank, pattern};
-use super::ledger::{Disks, Own, SECOND, Vm};
-use super::world::{IMAGES, Running};
-use crate::machine::{Disk, path, uuid, xml};
+use super::files::{BLOCK, Content, STRIPE, pattern};
+use super::ledger::{Disks, SECOND, Vm};
+use super::storage::Kind;
+use super::world::{HELPER, IMAGES, Running};
+use crate::machine::{path, uuid, xml};
 use crate::stage::LONG;
 
 /// More would only take time.
@@ -37,7 +38,7 @@ impl History<'_> {
                 // It fails if a run has just stopped the VM. The image tells.
                 _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.uuid, "--hmp", &command]);
                 let image = eventually(LONG, "the disk to be readable", || self.world.read(copy.host, &image.file));
-                self.ledger.end_write(copy.host, target, image);
+                self.ledger.end_write(&self.world.place(copy.host, &image.file), target, &image.content);
                 written.push(format!(
                     "{number} to {} {target} on {}",
                     self.ledger.vms[vm].name,
@@ -91,6 +92,11 @@ impl History<'_> {
         for number in self.world.hosts_of(side) {
             let host = self.world.host(number);
             for name in host.virsh(&["list", "--name"]).lines() {
+                if name.starts_with(HELPER) {
+                    // It may just be ending with its VM service.
+                    _ = host.try_virsh(&["destroy", name]);
+                    continue;
+                }
                 host.kill_qemu(name);
                 ran.push((number, name.to_owned()));
             }
@@ -109,23 +115,6 @@ impl History<'_> {
         true
     }
 
-    /// A new image of the user's: blank, or over a base with its content.
-    fn image(&mut self, host: usize, base: Option<&Path>) -> (PathBuf, Content) {
-        let file = Path::new(IMAGES).join(format!("{}.qcow2", self.ledger.own.len()));
-        let raw = self.world.host(host).folder().join("blank.raw");
-        fs::write(&raw, blank()).unwrap();
-        self.world.host(host).run(
-            "qemu-img",
-            &match base {
-                Some(base) => vec!["create", "-f", "qcow2", "-F", "qcow2", "-b", path(base), path(&file)],
-                None => vec!["convert", "-O", "qcow2", path(&raw), path(&file)],
-            },
-        );
-        let content = self.world.read(host, &file).unwrap().content;
-        self.ledger.own.insert((host, file.clone()), Own { content: content.clone(), hash: None });
-        (file, content)
-    }
-
     /// Defines and starts a VM at `side`, or on the host that has its `base`.
     pub(super) fn create(&mut self, side: usize, base: Option<(usize, &Path)>, is_protected: bool) -> bool {
         if self.ledger.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
@@ -137,10 +126,10 @@ impl History<'_> {
         if self.one_in(2) {
             images.push((SECOND, self.image(number, None)));
         }
-        let (host, disks) =
-            (self.world.host(number), Vec::from_iter(images.iter().map(|(target, (file, _))| Disk::of(target, file))));
+        let host = self.world.host(number);
+        let disks: String = images.iter().map(|(target, (file, _))| self.storage.element(file, target)).collect();
         let file = host.folder().join("domain.xml");
-        fs::write(&file, xml(&name, &disks, "")).unwrap();
+        fs::write(&file, xml(&name, &[], &disks)).unwrap();
         host.virsh(&["define", path(&file)]);
         host.virsh(&["start", &name]);
         self.record(&format!("{name} is created on {} with {images:?}, over {base:?}", host.name()));
@@ -169,8 +158,8 @@ impl History<'_> {
 
     /// From now on nobody may write an image of the user's.
     fn seal(&mut self, host: usize, file: &Path) {
-        if let Some(own) = self.ledger.own.get_mut(&(host, file.to_owned())) {
-            own.hash = Some(blake3::hash(&fs::read(self.world.within(host, file)).unwrap()));
+        if let Some(own) = self.ledger.own.get_mut(&self.world.place(host, file)) {
+            own.hash = Some(self.world.hash(host, file));
         }
     }
 
@@ -193,13 +182,21 @@ impl History<'_> {
         if self.phases.of(side, &name) == "failed_over" || self.ledger.vms[vm].is_forked {
             return false;
         }
-        self.type_at(side, &format!("vm disable {name}"), None);
-        self.switch_off(vm, copy);
-        self.world.host(copy.host).virsh(&["undefine", &uuid(&name), "--checkpoints-metadata"]);
-        copy.disks.values().for_each(|image| self.seal(copy.host, &image.file));
-        self.ledger.vms[vm].is_deleted = true;
-        self.record(&format!("{name} is deleted"));
+        if self.phases.of(side, &name) != "sending" || self.aside(2) == 0 {
+            self.type_at(side, &format!("vm disable {name}"), None);
+            self.ledger.vms[vm].is_deleted = true;
+        }
+        self.undefine(vm, copy);
         true
+    }
+
+    /// A VM that is still protected may rise again at the other site.
+    pub(super) fn undefine(&mut self, vm: usize, copy: &Running) {
+        self.switch_off(vm, copy);
+        self.world.host(copy.host).virsh(&["undefine", &copy.uuid, "--checkpoints-metadata"]);
+        copy.disks.values().for_each(|image| self.seal(copy.host, &image.file));
+        self.ledger.vms[vm].vanish(self.world.side_of(copy.host));
+        self.record(&format!("{} is deleted", self.ledger.vms[vm].name));
     }
 
     /// Somebody undefines an old copy that is off. Its images stay, and from then on belong to no VM.
@@ -223,7 +220,9 @@ impl History<'_> {
     /// Gives a VM a second disk: `moved`, or a new one. That is the stand-in if its own is excluded.
     fn attach(&mut self, vm: usize, copy: &Running, moved: Option<(PathBuf, Content)>) -> bool {
         let (file, content) = moved.unwrap_or_else(|| self.image(copy.host, None));
-        let words = ["attach-disk", &copy.uuid, path(&file), SECOND, "--subdriver", "qcow2", "--persistent"];
+        let element = self.world.host(copy.host).folder().join("disk.xml");
+        fs::write(&element, self.storage.element(&file, SECOND)).unwrap();
+        let words = ["attach-device", &copy.uuid, path(&element), "--persistent"];
         eventually(LONG, "the disk to be attached", || self.world.host(copy.host).try_virsh(&words));
         let vm = &mut self.ledger.vms[vm];
         vm.copies[vm.keeper].insert(SECOND.to_owned(), content);
@@ -257,6 +256,10 @@ impl History<'_> {
 
     fn grow(&mut self, vm: usize, copy: &Running) -> bool {
         let (target, image) = self.one_of(&copy.disks).unwrap();
+        // QEMU cannot enlarge a device.
+        if Kind::of(&image.file) == Kind::Block {
+            return false;
+        }
         let size = format!("{}B", image.bytes + STRIPE as u64);
         // QEMU refuses it while the disk is read.
         eventually(LONG, "the disk to grow", || {

@@ -7,7 +7,6 @@
 //! - The user's images change only by their VM, or in its failback. Bases and the images of deleted VMs keep their hash.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -15,11 +14,13 @@ use landfall_kit::process::eventually;
 
 use super::PATIENCE;
 use super::files::{Content, kept_images};
-use super::world::{Image, Phases, Running, World};
+use super::world::{IMAGES, Image, Phases, Running, World};
 use crate::machine::uuid;
 
 /// The only disk that is excluded or moved.
 pub const SECOND: &str = "vdb";
+/// In place of a site: an excluded disk that no site has any more.
+const NOWHERE: usize = 2;
 /// How much later than its instant a point may be dated on a busy machine.
 const DATING: Duration = Duration::from_secs(10);
 
@@ -69,10 +70,14 @@ pub struct Vm {
     /// Whether a run may start it from an older point at the site where it is.
     pub may_go_back: bool,
     pub is_template: bool,
+    /// The site at which it has no domain any more.
+    pub gone_at: Option<usize>,
+    /// Whether it has no replica either.
     pub is_deleted: bool,
 }
 
 /// An image that the user has made.
+#[derive(Default)]
 pub struct Own {
     pub content: Content,
     /// Its hash, once nobody may write it.
@@ -117,6 +122,7 @@ impl Vm {
             may_return: false,
             may_go_back: false,
             is_template: false,
+            gone_at: None,
             is_deleted: false,
         }
     }
@@ -126,6 +132,12 @@ impl Vm {
         let mut disks = self.copies[self.keeper].clone();
         disks.retain(|target, _| self.excluded_at.is_none() || target != SECOND);
         disks
+    }
+
+    /// Its domain at `side` is gone, and with that its claim to an excluded disk there.
+    pub fn vanish(&mut self, side: usize) {
+        self.gone_at = Some(side);
+        self.excluded_at = self.excluded_at.map(|at| if at == side { NOWHERE } else { at });
     }
 
     fn pass_to(&mut self, side: usize) {
@@ -149,13 +161,13 @@ impl Ledger {
         self.writes.len()
     }
 
-    /// Takes in what the disk `target` on `host` holds after the newest write.
-    pub fn end_write(&mut self, host: usize, target: &str, image: Image) {
+    /// Takes in what the disk `target` in `file` holds after the newest write.
+    pub fn end_write(&mut self, file: &File, target: &str, content: &Content) {
         let number = self.writes.len();
         let write = self.writes.last_mut().unwrap();
-        if image.content.contains(&number) {
+        if content.contains(&number) {
             write.done_at = Some(Instant::now());
-            if let Some(own) = self.own.get_mut(&(host, image.file)) {
+            if let Some(own) = self.own.get_mut(file) {
                 own.content.insert(number);
             }
             self.vms[write.vm].copies[write.side].get_mut(target).unwrap().insert(number);
@@ -169,6 +181,16 @@ impl Ledger {
                 Err(format!("no disk has ever held {image:?}"))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// All that `side` has stored is gone. What the VMs hold at the other site must still be found.
+    pub fn burn(&mut self, world: &World, side: usize) {
+        self.own.retain(|(host, _), _| world.side_of(*host) != side);
+        self.vms.iter_mut().for_each(|vm| vm.vanish(side));
+        let saved: Content = self.vms.iter().flat_map(|vm| vm.copies[1 - side].values()).flatten().copied().collect();
+        for (write, number) in self.writes.iter_mut().zip(1..) {
+            write.is_discarded |= write.side == side && !saved.contains(&number);
         }
     }
 
@@ -193,6 +215,7 @@ impl Ledger {
             }
             if !self.vms[number].is_deleted {
                 arrivals.extend(self.judge_vm(world, phases, number, &now));
+                self.vms[number].gone_at.take_if(|side| now[*side].is_some());
                 self.vms[number].running = now;
             }
         }
@@ -273,12 +296,20 @@ impl Ledger {
     /// Checks the user's images, and finds each write.
     pub fn check_files(&mut self, world: &World) {
         let mut found = Content::new();
+        let copies = self.vms.iter().flat_map(|vm| vm.running.iter().flatten());
+        let open: BTreeMap<File, &Content> = copies
+            .flat_map(|copy| copy.disks.values().map(|image| (world.place(copy.host, &image.file), &image.content)))
+            .collect();
+        // A new image that a failback has made is the user's from then on.
+        for file in open.keys().filter(|(_, file)| file.starts_with(IMAGES)) {
+            self.own.entry(file.clone()).or_default();
+        }
         for ((host, file), own) in &mut self.own {
             if let Some(hash) = own.hash {
-                let now = blake3::hash(&fs::read(world.within(*host, file)).unwrap());
+                let now = world.hash(*host, file);
                 assert_eq!(now, hash, "{} was written, and is a base or belongs to no VM", file.display());
-            } else if let Some(now) = self.vms.iter().find_map(|vm| in_use(vm, *host, file)) {
-                own.content = now;
+            } else if let Some(now) = open.get(&(*host, file.clone())) {
+                own.content.clone_from(now);
             } else {
                 let is_excluded = |vm: &Vm| {
                     vm.excluded_at == Some(world.side_of(*host))
@@ -332,10 +363,4 @@ impl Ledger {
             self.keepers.extend((missing.len() < before).then_some((host, file)));
         }
     }
-}
-
-/// What `file` holds, if `vm` runs from it.
-fn in_use(vm: &Vm, host: usize, file: &std::path::Path) -> Option<Content> {
-    let copies = vm.running.iter().flatten().filter(|copy| copy.host == host);
-    copies.flat_map(|copy| copy.disks.values()).find(|image| image.file == file).map(|image| image.content.clone())
 }

@@ -1,23 +1,27 @@
 //! Random histories of two sites: whatever is typed, built, killed or filled up, no write of a VM is lost.
 //!
-//! `verbs` has the commands, `changes` what is done beside Landfall, and `ledger` judges after each step. A seed fixes
-//! what is drawn; how far an agent has come when it is killed is left to the machine.
+//! `verbs` has the commands, `changes` what is done beside Landfall, `outages` the long stories, and `ledger` judges after
+//! each step. A seed fixes what is drawn; how far an agent has come when it is killed is left to the machine.
 
 mod changes;
 pub mod files;
 mod ledger;
+mod outages;
+mod storage;
 mod verbs;
 mod world;
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::rounds;
 use landfall_kit::sim::SeededRandom;
 
 use crate::machine::{path, uuid};
 use crate::stage::LONG;
-use ledger::{Disks, Ledger};
+use ledger::{Disks, Ledger, Vm};
+use outages::OUTAGES;
+use storage::Storage;
 use world::{Phases, World};
 
 /// The steps of a history. It goes on for up to twice as many until a VM has changed its site.
@@ -30,7 +34,12 @@ const PATIENCE: Duration = Duration::from_secs(25);
 struct History<'a> {
     world: &'a World,
     ledger: Ledger,
+    storage: Storage<'a>,
     random: SeededRandom,
+    /// For kinds of disk and further steps, so that a seed draws the same commands whatever comes of these.
+    second_random: SeededRandom,
+    /// Whether it has time for Ceph and for outages.
+    is_whole: bool,
     /// As they were after the last step.
     phases: Phases,
     /// For each site that is lost, the hosts and VMs that ran there.
@@ -53,6 +62,10 @@ impl Drop for History<'_> {
 impl History<'_> {
     fn below(&self, bound: usize) -> usize {
         (u64::from_le_bytes(self.random.bytes()) % bound.max(1) as u64) as usize
+    }
+
+    fn aside(&self, bound: usize) -> usize {
+        (u64::from_le_bytes(self.second_random.bytes()) % bound as u64) as usize
     }
 
     fn one_in(&self, count: usize) -> bool {
@@ -115,34 +128,39 @@ impl History<'_> {
         }
     }
 
+    /// Waits until the site of `there` has a point with all that `vm` wrote.
+    fn has_point(&self, vm: &Vm, there: &Node) {
+        let name = &vm.name;
+        let wanted = vm.replicated();
+        let here = self.world.clusters[vm.keeper].first();
+        eventually(LONG, &format!("a point of {name} with {wanted:?}"), || {
+            let folder = tempfile::tempdir().unwrap();
+            let exported = there.call(["point", "export", &uuid(name), path(folder.path())]);
+            let content = |target: &String| {
+                Some((target.clone(), files::decode(&folder.path().join(format!("{target}.raw"))).ok()?))
+            };
+            let found: Disks = wanted.keys().filter_map(content).collect();
+            if found == wanted {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(400));
+            Err(format!("it has {found:?}\n{}\n{}", exported.stderr, here.call(["vm", "show", &uuid(name)]).stdout))
+        });
+    }
+
     /// Waits until each VM that is replicated has a point with all that it wrote.
     fn arrive(&mut self) {
         for number in 0..self.ledger.vms.len() {
             let vm = &self.ledger.vms[number];
-            let (name, side, wanted) = (vm.name.clone(), vm.keeper, vm.replicated());
+            let name = vm.name.clone();
+            let side = vm.keeper;
             let phases = [side, 1 - side].map(|side| self.phases.of(side, &name).to_owned());
-            if vm.is_deleted || phases != ["sending", "receiving"] {
+            if vm.is_deleted || vm.gone_at == Some(side) || phases != ["sending", "receiving"] {
                 continue;
             }
             let [here, there] = [side, 1 - side].map(|side| self.world.clusters[side].first());
             [here, there].iter().for_each(|node| _ = node.call(["vm", "resume", &uuid(&name)]));
-            eventually(LONG, &format!("a point of {name} with {wanted:?}"), || {
-                let folder = tempfile::tempdir().unwrap();
-                let exported = there.call(["point", "export", &uuid(&name), path(folder.path())]);
-                let content = |target: &String| {
-                    Some((target.clone(), files::decode(&folder.path().join(format!("{target}.raw"))).ok()?))
-                };
-                let found: Disks = wanted.keys().filter_map(content).collect();
-                if found == wanted {
-                    return Ok(());
-                }
-                std::thread::sleep(Duration::from_millis(400));
-                Err(format!(
-                    "it has {found:?}\n{}\n{}",
-                    exported.stderr,
-                    here.call(["vm", "show", &uuid(&name)]).stdout
-                ))
-            });
+            self.has_point(vm, there);
             self.ledger.vms[number].arrived_at = Some(Instant::now());
             self.record(&format!("all that {name} wrote has arrived"));
         }
@@ -153,17 +171,24 @@ impl History<'_> {
         if self.one_in(4) {
             self.arrive();
         }
+        if self.is_whole && self.aside(4) == 0 {
+            self.remove_points();
+        }
         while !(if self.one_in(3) { self.change() } else { self.command() }) {}
         self.come_to_rest();
     }
 }
 
 fn history(seed: u64, hosts: &[&str], steps: usize) {
-    let world = World::of(hosts);
+    let is_whole = steps == STEPS;
+    let world = World::of(hosts, is_whole);
     let mut history = History {
         world: &world,
         ledger: Ledger::default(),
         random: SeededRandom::new(seed ^ ((hosts.len() as u64 - 2) << 48)),
+        second_random: SeededRandom::named(seed, "aside"),
+        storage: Storage::default(),
+        is_whole,
         phases: Phases::default(),
         lost: [None, None],
         seed,
@@ -177,7 +202,17 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     history.check();
     history.write();
     history.arrive();
+    // Seeds in a row begin with each outage in turn, and then with none.
+    let first = seed as usize % (OUTAGES.len() + 1);
+    let mut outages = OUTAGES.into_iter().cycle().skip(first).take(OUTAGES.len());
     for step in 0..2 * steps {
+        if is_whole
+            && step < steps
+            && (if step == 0 { first < OUTAGES.len() } else { history.aside(4) == 0 && history.is_calm() })
+            && let Some(outage) = outages.next()
+        {
+            history.go_through(outage);
+        }
         if step < steps || history.ledger.arrivals == 0 {
             history.step();
         }

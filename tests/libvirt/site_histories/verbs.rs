@@ -121,6 +121,15 @@ impl History<'_> {
         }
     }
 
+    /// Frees room. The ledger excuses no loss for it: a write that no disk has belongs to a branch, which must stay.
+    pub(super) fn remove_points(&mut self) {
+        let places = (0..self.ledger.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
+        let points = places.filter_map(|(vm, side)| Some((vm, side, self.filled("POINT", vm, side)?)));
+        let Some((vm, side, point)) = self.one_of(points) else { return };
+        let which = if self.one_in(2) { format!("--point {point}") } else { "--older-than 1s".to_owned() };
+        self.type_at(side, &format!("point remove {} {which} --yes", self.ledger.vms[vm].name), None);
+    }
+
     /// `None` if there is nothing that the word could stand for.
     fn filled(&self, word: &str, vm: usize, side: usize) -> Option<String> {
         let (name, cluster) = (&self.ledger.vms[vm].name, &self.world.clusters[side]);
@@ -139,10 +148,20 @@ impl History<'_> {
 
     /// Types a command at a node of `side`. It may be refused or fail: only the ledger judges what comes of it.
     pub(super) fn type_at(&mut self, side: usize, line: &str, accident: Option<(Accident, usize)>) {
+        self.type_within(2 * PATIENCE, side, line, accident);
+    }
+
+    pub(super) fn type_within(
+        &mut self,
+        limit: Duration,
+        side: usize,
+        line: &str,
+        accident: Option<(Accident, usize)>,
+    ) -> Answer {
         let (node, typed_at) = (self.one_of(self.world.clusters[side].nodes()).unwrap(), Instant::now());
         self.record(&format!("{}$ landfall {line}", node.name()));
         let answer = std::thread::scope(|scope| {
-            let answer = scope.spawn(|| node.call_within(2 * PATIENCE, line.split(' ')));
+            let answer = scope.spawn(|| node.call_within(limit, line.split(' ')));
             if let Some((accident, host)) = accident {
                 self.strike(accident, host);
             }
@@ -152,6 +171,7 @@ impl History<'_> {
         self.record(&format!("  exit {:?} {said}", answer.code));
         assert!(!answer.stderr.contains("Usage:"), "{answer}");
         self.permit(side, line, typed_at, &answer);
+        answer
     }
 
     fn strike(&mut self, accident: Accident, host: usize) {

@@ -8,19 +8,23 @@ use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;
 
 use super::files::{self, Content};
+use super::ledger::File;
+use super::storage::Kind;
 use crate::machine::{path, uuid};
 use crate::site::{Host, Site, Users, outcome};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
 
 /// Each host has its own.
 pub const IMAGES: &str = "/var/lib/libvirt/images";
+/// How the names of the domains begin through which Landfall opens a volume.
+pub const HELPER: &str = "landfall-helper-";
 /// The size of a storage that is not full. It takes memory only for what is written.
 const ROOM: &str = "size=8G";
 
 /// The sites are numbered: the VMs begin at 0. So are the hosts, through both sites.
 pub struct World {
     pub clusters: [Cluster; 2],
-    site: Site,
+    pub site: Site,
 }
 
 /// A domain that runs.
@@ -65,8 +69,9 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
 }
 
 impl World {
-    pub fn of(names: &[&str]) -> Self {
-        let site = Site::of(names, Users::Root);
+    /// A spare host belongs to neither site, and has no number.
+    pub fn of(names: &[&str], has_spare: bool) -> Self {
+        let site = Site::of(&[names, has_spare.then_some("s1").as_slice()].concat(), Users::Root);
         let testing: toml::Table = "interval_ms = 1500\nminute_ms = 3000".parse().unwrap();
         let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
             let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
@@ -107,7 +112,7 @@ impl World {
     }
 
     pub fn hosts(&self) -> std::ops::Range<usize> {
-        0..self.site.hosts().len()
+        0..self.clusters.iter().map(|cluster| cluster.nodes().len()).sum()
     }
 
     pub fn hosts_of(&self, side: usize) -> impl Iterator<Item = usize> {
@@ -117,6 +122,46 @@ impl World {
     /// The path by which this test reaches a file of `host`.
     pub fn within(&self, host: usize, file: &Path) -> PathBuf {
         self.host(host).root().join(file.strip_prefix("/").unwrap())
+    }
+
+    /// The ledger's name for a disk of `host`. All hosts of a site share a volume.
+    pub fn place(&self, host: usize, file: &Path) -> File {
+        let is_shared = [Kind::Block, Kind::Ceph].contains(&Kind::of(file));
+        (if is_shared { self.hosts_of(self.side_of(host)).next().unwrap() } else { host }, file.to_owned())
+    }
+
+    pub fn on_ceph(&self, volume: &str) -> PathBuf {
+        format!("rbd:vms/{volume}:conf={}/ceph.conf", self.site.shared("ceph").display()).into()
+    }
+
+    /// The hash of all bytes of a file or volume.
+    pub fn hash(&self, host: usize, file: &Path) -> blake3::Hash {
+        if Kind::of(file) != Kind::Ceph {
+            return blake3::hash(&fs::read(self.within(host, file)).unwrap());
+        }
+        let copy = self.host(host).folder().join("hashed.raw");
+        self.host(host).run("qemu-img", &["convert", path(file), path(&copy)]);
+        self.hash(host, &copy)
+    }
+
+    /// Leaves a lost host without domains, images and anything of Landfall's.
+    pub fn wipe(&self, number: usize) {
+        let host = self.host(number);
+        let node = self.node(number);
+        for domain in host.virsh(&["list", "--all", "--uuid"]).split_whitespace() {
+            host.virsh(&["undefine", domain, "--checkpoints-metadata"]);
+        }
+        let vms = self.site.shared(&format!("vms-{}", host.name()));
+        for folder in [node.data_dir(), node.storage_path(), vms, IMAGES.into()] {
+            host.run("find", &[path(&folder), "-mindepth", "1", "-delete"]);
+        }
+    }
+
+    /// What the element of a disk names as its top image.
+    fn source(&self, disk: &str) -> Option<PathBuf> {
+        let source = between(disk, "<source", ">")?;
+        let local = between(source, " file='", "'").or_else(|| between(source, " dev='", "'"));
+        local.map(PathBuf::from).or_else(|| Some(self.on_ceph(between(source, " name='vms/", "'")?)))
     }
 
     /// Reads an image of `host` with `qemu-img`.
@@ -133,12 +178,15 @@ impl World {
         for host in self.hosts() {
             for uuid in self.host(host).try_virsh(&["list", "--uuid"])?.split_whitespace() {
                 let xml = self.host(host).try_virsh(&["dumpxml", uuid])?;
+                if xml.contains(&format!("<name>{HELPER}")) {
+                    continue;
+                }
                 let run = between(&xml, " id='", "'").ok_or("it has just ended")?.to_owned();
                 let mut disks = BTreeMap::new();
                 for disk in xml.split("<disk ").skip(1).filter(|disk| disk.contains("device='disk'")) {
-                    let found = between(disk, "<target dev='", "'").zip(between(disk, "<source file='", "'"));
+                    let found = between(disk, "<target dev='", "'").zip(self.source(disk));
                     let (target, file) = found.ok_or(disk)?;
-                    disks.insert(target.to_owned(), self.read(host, Path::new(file))?);
+                    disks.insert(target.to_owned(), self.read(host, &file)?);
                 }
                 all.push(Running { uuid: uuid.to_owned(), host, run, disks });
             }
