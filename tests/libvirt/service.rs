@@ -322,7 +322,7 @@ fn debian_gets_its_addresses_under_each_manager_and_its_disk_stays_as_it_is() {
             "systemctl restart systemd-networkd NetworkManager; networkctl reconfigure eth1; nmcli connection up eth2",
         );
         eventually(LONG, "them to stay", has_all);
-        assert_eq!(in_guest(host, "cat /proc/[0-9]*/comm | grep -c dhclient"), "0");
+        assert_eq!(in_guest(host, "cat /proc/[0-9]*/comm 2>/dev/null | grep -c dhclient"), "0");
     });
     assert_eq!(in_guest(home, configuration), before);
 }
