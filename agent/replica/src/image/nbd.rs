@@ -159,8 +159,13 @@ fn message(command: u16, handle: u64, offset: u64, length: u32) -> Vec<u8> {
 impl Nbd {
     /// Opens `export`; each answer may take `deadline`.
     pub fn open(export: &Export, deadline: Duration) -> Result<Self, Refusal> {
+        let stream = UnixStream::connect(&export.socket).map_err(|error| fault(export, &error.to_string()))?;
+        Self::over(stream, export, deadline)
+    }
+
+    /// The same on a `stream` that is connected already.
+    pub(super) fn over(stream: UnixStream, export: &Export, deadline: Duration) -> Result<Self, Refusal> {
         let connect = || {
-            let stream = UnixStream::connect(&export.socket)?;
             stream.set_write_timeout(Some(deadline))?;
             let agreed = shake_hands(&stream, export, deadline)?;
             stream.set_read_timeout(None)?;

@@ -5,6 +5,7 @@
 use std::fs::OpenOptions;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -139,12 +140,11 @@ impl Server {
         let mut server = Self(command.spawn().map_err(|error| missing(QEMU_NBD, &error))?);
         let mut said = String::new();
         for _ in 0..POLLS {
-            // It listens before it opens the image, and ends if that fails.
-            let listened = export.socket.exists();
-            match Nbd::open(&export, deadline) {
-                Ok(view) => return Ok((view, server)),
-                Err(_) if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
-                Err(refusal) if listened => said = refusal.message + "\n",
+            // Its socket is there before it listens. It listens before it opens the image, and ends if that fails.
+            match UnixStream::connect(&export.socket).map(|stream| Nbd::over(stream, &export, deadline)) {
+                Ok(Ok(view)) => return Ok((view, server)),
+                _ if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
+                Ok(Err(refusal)) => said = refusal.message + "\n",
                 Err(_) => {}
             }
             std::thread::sleep(POLL);
@@ -249,6 +249,15 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
 
     use super::*;
+
+    #[test]
+    fn a_server_may_take_its_time_between_making_its_socket_and_listening() {
+        let image = Image { target: "vda".parse().unwrap(), path: "none".into(), format: ImageFormat::Raw, bytes: 1 };
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "touch \"$4\"; sleep 0.3; echo awaited >&2", "sh"]);
+        let refusal = Server::serve(command, &image, nbd::DEADLINE).err().unwrap();
+        assert!(refusal.message.ends_with("awaited"), "{refusal}");
+    }
 
     #[test]
     fn a_server_that_misses_the_first_signal_ends_with_its_input() {
