@@ -114,6 +114,7 @@ fn broker(bytes: &[u8]) {
 
 fn data(bytes: &[u8]) {
     same::<Hello>(bytes);
+    same::<landfall_proto::message::rewind::FetchAnswer>(bytes);
     same::<Welcome>(bytes);
     same::<DataRequest>(bytes);
     same::<DataAnswer>(bytes);

@@ -189,6 +189,14 @@ bugs! {
     OtherOptionsWatched,
     /// A suspect site can stop a VM that was recovered from it.
     SuspectSiteObeyed,
+    /// A point that was made of a tick is listed although it does not have its root.
+    ReplayNotVerified,
+    /// Such a point is merged into the base that later points need.
+    ForkMerged,
+    /// A restore overwrites blocks that no point has.
+    RestoredWithoutPoint,
+    /// Disks are sent while a restore writes them.
+    HalfRestoredSent,
 }
 
 /// Whether this process has `bug`.

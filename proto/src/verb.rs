@@ -233,7 +233,7 @@ impl Verb {
     /// The verb of a data session.
     pub fn of_session(hello: &Hello) -> Self {
         match hello {
-            Hello::Send { .. } => Self::Send,
+            Hello::Send { .. } | Hello::Fetch(..) => Self::Send,
             Hello::Copy { .. } => Self::Copy,
             Hello::Pass(_) => Self::Pass,
             Hello::Leaves { .. } => Self::Leaves,

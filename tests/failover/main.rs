@@ -25,6 +25,7 @@ mod point_files;
 mod program;
 mod recovered;
 mod reverse;
+mod rewind;
 mod seed;
 mod silent;
 mod site;

@@ -92,6 +92,13 @@ async function oneVm(home, away) {
   await sees(home, "Saved");
   for (const label of ["Pause", "Resume"]) await press(home, label);
   await home.getByRole("button", { name: "Pause" }).waitFor();
+  await home.locator(".tick").first().click();
+  await press(home, "Restore…");
+  await sees(home, "db would go back to point");
+  await inspect(home, "restore");
+  await confirm(home, "Restore", "db");
+  await sees(home, "undoes this");
+  await press(home, "Close");
   await follow(home, "Overview");
 
   await follow(away, VM);
@@ -101,7 +108,12 @@ async function oneVm(home, away) {
   await sees(away, "Lag, at most");
   await sees(away, /Sent, at most [1-9][\d.]* [KM]iB/);
   await away.getByRole("combobox", { name: "Point" }).selectOption({ index: 0 });
+  await away.getByRole("combobox", { name: "Tick" }).selectOption({ index: 1 });
   await inspect(away, "vm");
+  // This guest has no file system.
+  for (const label of ["Take a file…", "List or copy", "Back", "Close", "Try it here from this tick…"]) await press(away, label);
+  await sees(away, "A copy starts without a network");
+  await press(away, "Close");
   await press(away, "Bring up here from this point…");
   await sees(away, "which answers");
   for (const label of ["Close", "Try it here from this point…", "Try it here", "End the test…", "End the test"]) await press(away, label);

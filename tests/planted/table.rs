@@ -133,5 +133,9 @@ fn of_who_asks() -> Vec<Found> {
         line(BaseImageOverwritten, "R15", Replica, "folder::old_images::tests::an_image_below_another_is_not_overwritten", "the image is overwritten"),
         line(OtherOptionsWatched, "R16", Agent, "decide::site::run::tests::a_command_watches_a_run_only_if_it_asks_for_the_same", "it only watches the other run"),
         line(SuspectSiteObeyed, "R17", Store, "state::history::tests::a_suspect_site_neither_stops_nor_takes_a_recovered_vm", "the suspect site has stopped the VM"),
+        line(ReplayNotVerified, "R4", Replica, "folder::trail::tests::a_tick_that_does_not_get_its_root_is_no_point", "it is listed"),
+        line(ForkMerged, "R4", Replica, "folder::trail::tests::a_tick_in_use_outlasts_its_trail_and_harms_no_later_point", "later points have lost their base"),
+        line(RestoredWithoutPoint, "R15", Replica, "folder::trail::history_tests::a_restore_overwrites_only_what_a_point_has_and_only_with_the_point_that_was_chosen", "the write is lost"),
+        line(HalfRestoredSent, "R4", Store, "state::restore::tests::a_restore_is_cancelled_until_its_first_write_and_nothing_half_written_runs_or_is_sent", "half written disks are sent"),
     ]
 }

@@ -13,6 +13,7 @@ mod copying;
 mod matrix;
 mod replica;
 mod store;
+mod trail;
 
 /// How many cuts.
 fn cuts() -> u64 {

@@ -59,23 +59,26 @@ impl Holder {
 
     /// Takes points until the newest is `last`, or something fails.
     pub fn receive(&mut self, folder: &Path, last: u64, said: &mut Said) -> Result<(), Refusal> {
+        self.receive_into(&mut ReplicaStore::open(&folder.join("replica"), vm())?, last, said)
+    }
+
+    pub fn receive_into(&mut self, store: &mut ReplicaStore, last: u64, said: &mut Said) -> Result<(), Refusal> {
         let epochs = Epochs {
             assignment: Epoch::from_number(7),
             cluster: Fingerprint([1; 32]),
             sender: SenderEpoch::from_number(3),
         };
-        let mut store = ReplicaStore::open(&folder.join("replica"), vm())?;
         store.set_recovery_points(self.keep)?;
         loop {
             if store.state().staged_whole {
-                self.commit(&mut store, said)?;
+                self.commit(store, said)?;
             }
             let state = store.admit(&epochs, &content::disks(), &[])?;
             let next = state.newest.map_or(0, |tip| tip.sequence) + 1;
             if next > last {
                 return Ok(());
             }
-            let (set, extents) = content::change_set(self.scratch.path(), &mut store, state.newest, next)?;
+            let (set, extents) = content::change_set(self.scratch.path(), store, state.newest, next)?;
             if let Begun::Staging(from) = store.begin(&epochs, &set)? {
                 for extent in &extents[from as usize..] {
                     store.append(&epochs, extent)?;
@@ -83,7 +86,7 @@ impl Holder {
                 store.finish(&epochs, extents.len() as u64)?;
             }
             said.staged = next;
-            self.commit(&mut store, said)?;
+            self.commit(store, said)?;
         }
     }
 }

@@ -1,8 +1,8 @@
 // Small charts over time, as SVG. Their words stand beside them as text.
 
-import { clock, make } from "./elements.js";
+import { clock, make, size, time } from "./elements.js";
 
-/** @import {Point, Sample} from "./shapes.js" */
+/** @import {Point, Sample, Trail} from "./shapes.js" */
 
 /** @param {string} tag @param {Record<string, string | number>} attributes @param {(Node | string)[]} children */
 function shape(tag, attributes, ...children) {
@@ -57,4 +57,26 @@ export function timeLine(points, chosen, choose) {
   });
   const line = shape("line", { x1: "3%", x2: "97%", y1: 16, y2: 16 });
   return make("div", {}, shape("svg", { class: "time-line", "aria-hidden": "true" }, line, ...dots), axis(times));
+}
+
+/** What ticks have changed, as bars to choose from. @param {Trail["rows"]} rows @param {number} chosen @param {(point: number) => void} choose */
+export function changes(rows, chosen, choose) {
+  const [times, most] = [rows.map(row => row.at), Math.max(...rows.map(row => row.bytes))];
+  const width = Math.min(2, 80 / rows.length);
+  const bars = places(times).map((place, at) => {
+    const { point, bytes } = rows[at];
+    // An idle tick has a sliver, which tells it from a gap.
+    const [column, height] = [{ x: `${place * (100 - width)}%`, width: `${width}%` }, 2 + (98 * bytes) / (most || 1)];
+    const bar = shape(
+      "g",
+      { class: point === chosen ? "tick chosen" : "tick" },
+      shape("rect", { ...column, height: "100%" }),
+      shape("rect", { ...column, y: `${100 - height}%`, height: `${height}%` }),
+      shape("title", {}, `${time(times[at])}: ${size(bytes)}`),
+    );
+    bar.addEventListener("click", () => choose(point));
+    return bar;
+  });
+  const caption = `Changed by ${rows[0].ticks > 1 ? `${rows[0].ticks} ticks` : "a tick"}, at most ${size(most)}`;
+  return make("figure", {}, make("figcaption", {}, caption), shape("svg", { class: "chart", "aria-hidden": "true" }, ...bars), axis(times));
 }

@@ -82,8 +82,8 @@ export function button(vm, place, className) {
 }
 
 /** The button for a test or a failover from one point. @param {Vm} vm @param {string} name @param {() => number} point */
-export const fromPoint = (vm, name, point) =>
-  choice(`${STEPS[name].label} from this point…`, () => work(vm, "Checking…", () => offer(vm, name, [], [], point())));
+export const fromPoint = (vm, name, point, noun = "point") =>
+  choice(`${STEPS[name].label} from this ${noun}…`, () => work(vm, "Checking…", () => offer(vm, name, [], [], point())));
 
 /** The view of the step that comes now. @param {Vm} before @param {string} [done] what has just succeeded @returns {Promise<HTMLElement>} */
 async function next(before, done) {

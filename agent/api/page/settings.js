@@ -12,6 +12,7 @@ const GROUPS = {
     drill: ["Drill", "When all replicas are started on a test network. Empty means never.", "sun 03:00"],
     recovery_target: ["Recovery target", "How long a site may take to come up here. Reports compare with it.", "30m"],
     keep_days: ["Kept days", "For so many days, points stay that the other site cannot remove. 0 removes them."],
+    rewind: ["Rewind", "For so long, a VM can go back to each of its change sets. Empty means off.", "24h"],
     failover_reserve: ["Reserve for failovers", "GiB that replication leaves free. Empty means 5 %, up to 20 GiB.", "20"],
     point_interval: ["Older points", "How far apart the older recovery points are."],
     application_points: ["Application-consistent points", "The hours between points with frozen file systems. 0 means none."],

@@ -16,6 +16,8 @@
 /** @typedef {Api.FailoverPlan} FailoverPlan */
 /** @typedef {Api.PointStatus} Point */
 /** @typedef {Api.HistorySample} Sample */
+/** @typedef {Api.TrailStatus} Trail */
+/** @typedef {Api.GuestFiles} GuestFiles */
 /** @typedef {Api.Screenshot} Screenshot */
 /** @typedef {Api.Addresses} Addresses */
 /** @typedef {Api.NetworkStatus} Network */

@@ -1,10 +1,11 @@
-// The view of one VM: its points, its last day, its last screen, and what can be changed of it.
+// The view of one VM: its points, its trail, its last day, its last screen, and what can be changed of it.
 
 import { ask } from "./agent.js";
 import { chart, timeLine } from "./charts.js";
 import { choice, draw, make, part, refused, sentence, sign, size, span, time } from "./elements.js";
 import { button, fromPoint } from "./failover.js";
 import { bootField, loss } from "./overview.js";
+import { drawTrail } from "./trail.js";
 
 /** @import {Network, Point, Sample, Screenshot, VmDetail} from "./shapes.js" */
 
@@ -118,7 +119,9 @@ function addresses(uuid, { adapter, mac, set }) {
 /** What is drawn once, so that nobody's typing is lost. @param {string} uuid */
 function open(uuid) {
   shown = { uuid, point: 0 };
-  for (const id of ["vm-head", "vm-points", "vm-charts", "vm-screen", "vm-options", "vm-saved", "vm-addresses"]) part(id).replaceChildren();
+  drawTrail(null);
+  for (const id of ["vm-head", "vm-points", "vm-trail", "vm-charts", "vm-screen", "vm-options", "vm-saved", "vm-addresses"])
+    part(id).replaceChildren();
   const fill = (/** @type {string} */ id, /** @type {(Node | string)[]} */ ...content) =>
     shown.uuid === uuid && part(id).replaceChildren(...content);
   /** @type {Promise<Network>} */ (ask(`vms/${uuid}/network`)).then(
@@ -160,6 +163,7 @@ export async function drawVm(uuid) {
     drawPoints(vm, points);
     draw("vm-charts", chart("Lag", samples, "lag_seconds", span), chart("Sent", samples, "bytes", size));
     drawOptions(vm);
+    drawTrail(vm);
   } catch (refusal) {
     draw("vm-head", refused(refusal));
   }

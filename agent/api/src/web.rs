@@ -21,7 +21,7 @@ use crate::server::answer::Refused;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The same files are Cockpit's package.
-const FILES: [(&str, &str, &str); 13] = [
+const FILES: [(&str, &str, &str); 14] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/page.css", "text/css", include_str!("../page/page.css")),
     ("/page.js", SCRIPT, include_str!("../page/page.js")),
@@ -33,6 +33,7 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/dialog.js", SCRIPT, include_str!("../page/dialog.js")),
     ("/site.js", SCRIPT, include_str!("../page/site.js")),
     ("/vm.js", SCRIPT, include_str!("../page/vm.js")),
+    ("/trail.js", SCRIPT, include_str!("../page/trail.js")),
     ("/settings.js", SCRIPT, include_str!("../page/settings.js")),
     ("/base1/cockpit.js", SCRIPT, ""),
 ];

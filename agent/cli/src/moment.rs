@@ -17,7 +17,34 @@ pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
 /// Reads a time that has passed.
 pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
     let remedy = "give a time of day (22:00), a date with or without a time (2026-11-22 22:00), or how long ago (3d)";
-    read(text, &Zoned::now(), -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+    let now = Zoned::now();
+    refuse_ambiguous(text, &now)?;
+    read(text, &now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+}
+
+/// Refuses a past local time that the clocks have shown twice, or have skipped. The wrong guess would be an hour off.
+fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
+    let Some(local) = local(text.trim(), now, -1) else { return Ok(()) };
+    let both = now.time_zone().to_ambiguous_zoned(local);
+    match (both.clone().earlier(), both.later()) {
+        (Ok(earlier), Ok(later)) if earlier != later && later <= *now => {
+            let [earlier, later] = [earlier, later].map(|time| time.strftime("%FT%T%:z").to_string());
+            Err(Refusal::invalid("before", text, &format!("the clocks were changed then: give {earlier} or {later}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What the clock on the wall shows at `text`, unless that names its zone.
+fn local(text: &str, now: &Zoned, way: i64) -> Option<DateTime> {
+    let iso = Some(as_iso(text)).filter(|iso| iso.parse::<Timestamp>().is_err())?;
+    iso.parse().ok().or_else(|| {
+        // jiff would read a time of day with an offset, and drop that.
+        let (hour, rest) = text.split_once(':').filter(|_| !text.contains(['+', '-']))?;
+        let today = now.date().to_datetime(format!("{hour:0>2}:{rest}").parse::<Time>().ok()?);
+        let is_that_way = (today.to_zoned(now.time_zone().clone()).ok()? > *now) == (way > 0);
+        if is_that_way { Some(today) } else { today.checked_add(way.days()).ok() }
+    })
 }
 
 /// `way` is 1 if a bare duration or time of day lies after `now`, and -1 if before.
@@ -29,15 +56,15 @@ fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
             .checked_add(i64::try_from(seconds).ok().map(|seconds| jiff::SignedDuration::from_secs(seconds * way))?)
             .ok()
     };
-    let iso = as_iso(text);
-    let dated = || Some(iso.parse::<DateTime>().ok()?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
-    let of_day = || {
-        let today =
-            now.with().time(format!("{text:0>5}").parse::<Time>().ok().filter(|_| text.contains(':'))?).build().ok()?;
-        let is_that_way = (today > *now) == (way > 0);
-        Some(if is_that_way { today } else { today.checked_add(way.days()).ok()? }.timestamp())
+    let on_the_wall = || Some(local(text, now, way)?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+    // As a terminal gets it printed: 2026-10-25 02:30:00 CEST.
+    let printed = || {
+        let (time, zone) = text.rsplit_once(' ')?;
+        let both = now.time_zone().to_ambiguous_zoned(local(time, now, way)?);
+        let mut readings = [both.clone().earlier(), both.later()].into_iter().flatten();
+        readings.find(|one| one.strftime("%Z").to_string().eq_ignore_ascii_case(zone)).map(|one| one.timestamp())
     };
-    let time = iso.parse::<Timestamp>().ok().or_else(relative).or_else(dated).or_else(of_day)?;
+    let time = as_iso(text).parse::<Timestamp>().ok().or_else(relative).or_else(on_the_wall).or_else(printed)?;
     u64::try_from(time.as_millisecond()).ok().map(|millis| Utc(UnixMillis(millis)))
 }
 
@@ -68,6 +95,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_time_at_which_the_clocks_were_changed_is_refused_with_both_readings() {
+        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let refused = |text, now: &str| {
+            refuse_ambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned(zone.clone())).err()?.remedy
+        };
+        for text in ["2:30", "2026-10-25 02:30", "25.10.2026 2:30:00"] {
+            let remedy = refused(text, "2026-10-25T08:00Z").unwrap();
+            assert!(remedy.ends_with("2026-10-25T02:30:00+02:00 or 2026-10-25T02:30:00+01:00"), "{remedy}");
+        }
+        assert!(refused("2:30", "2026-03-29T08:00Z").is_some(), "that time was skipped");
+        assert_eq!(refused("2:30", "2026-10-25T01:10Z"), None, "its second time is yet to come");
+        let now = "2026-10-25T08:00Z".parse::<Timestamp>().unwrap().to_zoned(zone.clone());
+        assert_eq!(read("2026-10-25 02:30:00 CET", &now, -1), "2026-10-25T01:30Z".parse().ok());
+        for text in ["3:30", "2026-10-25 02:30:00 CET", "2026-10-25T02:30:00+01:00", "6h ago"] {
+            assert_eq!(refused(text, "2026-10-25T08:00Z"), None, "{text}");
+        }
+    }
+
+    #[test]
     fn times_are_local_and_lie_on_the_side_that_is_meant() {
         let now = "2026-11-22T18:30:00+01:00[+01:00]".parse().unwrap();
         let read = |text, way| read(text, &now, way).map(|time| format!("{:.16}", time.to_string()));
@@ -85,6 +131,8 @@ mod tests {
             ("2026-11-20 08:15 +03:00", -1, "2026-11-20T05:15"),
             ("2.11.2026, 08:15 UTC", -1, "2026-11-02T08:15"),
             ("1h 30 min ago", -1, "2026-11-22T16:00"),
+            ("9:03:20", -1, "2026-11-22T08:03"),
+            ("10m ago", -1, "2026-11-22T17:20"),
             ("17:00:30", -1, "2026-11-22T16:00"),
         ] {
             assert_eq!(read(text, way).as_deref(), Some(expected), "{text}");

@@ -3,7 +3,7 @@
 //! | mark | its owner |
 //! |---|---|
 //! | a VM is locked | the VM's replication |
-//! | an image is half written | the stay of its VM at the other site, which a failback ends |
+//! | an image is half written | the stay of its VM at the other site, which a failback ends; or its restore |
 //! | another node writes a volume | the committed bar |
 //! | a disk is open for this agent | the run that brings its VM home |
 
@@ -76,7 +76,9 @@ impl Failover {
             for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
                 self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
             }
-            for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none()) {
+            for vm in
+                bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !state.site.is_being_restored(*vm))
+            {
                 let Ok(old) = self.old_images(vm).await else { continue };
                 match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                     Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
@@ -107,6 +109,9 @@ impl Failover {
 
     async fn end_reservation(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
+        if self.node.state().site.is_being_restored(vm) {
+            return Ok(());
+        }
         if let Some(old) = self.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
             if is_away(&self.node.state(), vm, old.left_by) {
                 return Ok(());

@@ -70,7 +70,7 @@ impl<T: Fn(&State) -> bool + Clone + Send + Sync + 'static> IsWanted for T {}
 
 impl Failover {
     pub(super) fn reconcile_homecomings(&self, state: &State) {
-        self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some());
+        self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some() || state.site.is_being_restored(*vm));
         let rows = state.site.active().flat_map(|(_, run)| &run.vms).filter(|row| arriving(state, row.vm).is_some());
         for row in rows.filter(|row| matches!(row.progress.step, RunStep::Writing | RunStep::Prepared)) {
             let Some(replica) = state.replicas.get(&row.vm).filter(|replica| replica.holder == self.node.me) else {
@@ -90,6 +90,15 @@ impl Failover {
     /// What is known here of the own images of `vm`.
     pub fn home_signs(&self, vm: VmId) -> Signs {
         self.homecomings.lock().get(&vm).map(|home| home.signs.clone()).unwrap_or_default()
+    }
+
+    /// A restore of `vm` gets on. What has held it up is over once it is further than before.
+    pub(super) fn show_restored(&self, vm: VmId, percent: u8) {
+        let mut before = None;
+        self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));
+        if before < Some(percent) {
+            self.fault(vm, None);
+        }
     }
 
     fn change_home(&self, vm: VmId, change: impl FnOnce(&mut Homecoming)) {

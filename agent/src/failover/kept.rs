@@ -7,11 +7,13 @@ use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
+use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, PointName, PromotionId, PromotionState, Replica};
 use landfall_store::State;
 
 use super::Failover;
 use crate::node::blocking::blocking;
+use crate::node::rewind;
 use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 
@@ -34,6 +36,11 @@ impl Failover {
 
     async fn retain_point(&self, replica: &Replica, id: PromotionId, point: PointName) -> Result<(), Refusal> {
         let vm = replica.vm.id;
+        if self.node.state().rewind_span().is_some() {
+            // Only the holder has made the point, if it is a tick.
+            let which = Which::Number(point.sequence);
+            drop(rewind::made(which, |_| self.replicas.make_point(vm, which)).await);
+        }
         let store = self.replicas.store(replica).await?;
         let mut guard = store.lock_owned().await;
         let Some(sequence) = listed_as(guard.manifest(), point) else {

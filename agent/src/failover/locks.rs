@@ -31,7 +31,7 @@ impl Failover {
         }
     }
 
-    async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;
         }
@@ -42,6 +42,9 @@ impl Failover {
     /// Notifies the VM service. Only ever called by the one task that works on the VM.
     pub(super) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
+        if !locked {
+            self.clear_restore(vm).await?;
+        }
         match self.in_turn("lock a VM", service.lock(vm, locked)).await {
             // A service that cannot lock has nothing to unlock.
             Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !locked => {}

@@ -8,6 +8,7 @@
 //! - `images`: what a run begins with, made of a point that is whole;
 //! - `homecoming`: the VM's own images instead, if it comes home with its site;
 //! - `moving_in`: the same for a VM that was failed over to its home;
+//! - `restoring`: a VM gets an older state in its own images, without leaving;
 //! - `own_disks`: which of its disks those are, for the plan and for the run;
 //! - `new_images`: standalone images for its disks that have no usable one there;
 //! - `volumes`: old disks that other nodes can reach, or only the VM service;
@@ -66,6 +67,7 @@ mod obstacles;
 mod old_copies;
 mod own_disks;
 pub mod rehearsal;
+mod restoring;
 mod returning;
 mod reversing;
 pub mod rights;
@@ -173,9 +175,10 @@ impl Failover {
             self.test_networks.retain(&now);
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
+            self.reconcile_restores(&now);
             // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
             self.bring_all_up(tests);
-            self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover());
+            self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover() || now.site.restore_of(*vm).is_some());
         }
     }
 

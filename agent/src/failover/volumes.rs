@@ -37,9 +37,9 @@ pub(super) async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Ref
     .await
 }
 
-/// The bar on the volumes of `vm`, as long as a failback can write them.
+/// The bar on the volumes of `vm`, as long as a failback or a restore can write them.
 pub(super) fn standing(state: &State, vm: VmId) -> Option<&VolumeBar> {
-    state.site.bars.get(&vm).filter(|bar| is_away(state, vm, bar.left_by))
+    state.site.bars.get(&vm).filter(|bar| is_away(state, vm, bar.left_by) || state.site.is_being_restored(vm))
 }
 
 fn not_writable(image: &Image, class: Class, why: String) -> Refusal {
@@ -130,9 +130,11 @@ impl Failover {
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// Where an indirect disk of `vm` is served. With the definition by which it has `retired`, for writing too.
-    pub(super) async fn open_image(&self, vm: VmId, image: &Image, retired: Option<String>) -> Result<Export, Refusal> {
-        let view = self.node.vms.service()?.open_image(vm, &Opening::new(image.clone(), retired)).await?;
+    /// Where an indirect disk of `vm` is served. With `terms`, for writing too.
+    pub(super) async fn open_image(&self, vm: VmId, image: &Image, terms: Option<&Terms>) -> Result<Export, Refusal> {
+        let mut opening = Opening::new(image.clone(), terms.and_then(|terms| terms.retired.clone()));
+        opening.in_place = terms.is_some_and(|terms| terms.in_place);
+        let view = self.node.vms.service()?.open_image(vm, &opening).await?;
         Ok(Export { socket: view.socket, name: view.export, changed: None })
     }
 
@@ -145,7 +147,7 @@ impl Failover {
         mut volumes: Volumes,
     ) -> Result<Volumes, Refusal> {
         for image in images.iter().filter(|image| is_indirect(&image.path)).cloned() {
-            let opened = self.open_image(vm, &image, terms.retired.clone()).await;
+            let opened = self.open_image(vm, &image, Some(terms)).await;
             let export = opened.map_err(|why| not_writable(&image, why.class, why.message))?;
             volumes = blocking(move || match volumes.serve(&image.path, export)? == image.bytes {
                 true => Ok(volumes),

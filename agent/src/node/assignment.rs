@@ -42,6 +42,18 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
     )))
 }
 
+/// The same if `primary` may read its points: it is allowed to send, and this site has not taken the VM over.
+pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+    let replica = replica_sent_by(state, primary, vm)?;
+    let why = match &replica.stopped {
+        _ if state.vm(vm).is_pinned() || state.site.awaits_start(vm) => "is in a failover",
+        Some(_) => "is stopped",
+        None => return Ok(replica),
+    };
+    Err(Refusal::new(Class::Refused, "not_replicating", format!("the replica of {} {why}", replica.vm.name))
+        .remedy(format!("`landfall vm show {vm}` names the next step")))
+}
+
 /// The CA of the cluster that is paired as `primary`, if `key` belongs to one of its members. Another cluster of the
 /// same name has another CA.
 pub fn cluster_of(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {

@@ -21,6 +21,7 @@ pub mod propose;
 pub mod quarantines;
 pub mod question;
 pub mod reach;
+pub(crate) mod rewind;
 pub mod sight;
 pub mod storage;
 pub mod targets;

@@ -88,6 +88,8 @@ pub struct VmSide {
     pub offer: Arc<Mutex<Option<Offer>>>,
     /// The findings about marks that keep VMs from starting here.
     pub bars: Arc<Mutex<Vec<Note>>>,
+    /// What is wrong with the trails of this node.
+    pub trails: Arc<Mutex<Vec<Note>>>,
     /// The folder of the operator's steps, which it runs.
     pub steps: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
@@ -104,6 +106,7 @@ impl VmSide {
             retained,
             offer: Arc::default(),
             bars: Arc::default(),
+            trails: Arc::default(),
             steps: None,
             abilities: Arc::default(),
         }
@@ -140,8 +143,8 @@ impl VmSide {
     /// What the service notes of `vm`; without one, all its findings. As many as fit into an answer.
     pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
         let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
-        let bars = self.bars.lock().clone();
-        let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default());
+        let (bars, trails) = (self.bars.lock().clone(), self.trails.lock().clone());
+        let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
         let mut bytes = 0;
         let fits = |note: &Note| {
             bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();

@@ -8,8 +8,9 @@ use futures_util::future::join_all;
 use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
-use landfall_api::shapes::point::{PointRemove, PointsRemoved};
+use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
+use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailQuery, TrailStatus, VmRestore};
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
@@ -31,6 +32,7 @@ use crate::failover::test_vm;
 use crate::node::answers::mismatched;
 use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
+use crate::vms::actions::rewinding;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
@@ -201,6 +203,27 @@ impl SiteOperations for Agent {
 
     async fn branch_export(&self, vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
         crate::vms::actions::branches::export(&self.parts()?, &vm, request).await
+    }
+
+    async fn vm_trail(&self, vm: VmSelector) -> Result<TrailStatus, Refusal> {
+        self.vm_ticks(vm, TrailQuery { rows: Some(0), ..TrailQuery::default() }).await
+    }
+
+    async fn vm_ticks(&self, vm: VmSelector, request: TrailQuery) -> Result<TrailStatus, Refusal> {
+        rewinding::trail(&self.parts()?, &vm, request).await
+    }
+
+    async fn point_make(&self, vm: VmSelector, request: PointChoice) -> Result<PointStatus, Refusal> {
+        rewinding::make(&self.parts()?, &vm, request).await
+    }
+
+    async fn point_create(&self, vm: VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
+        rewinding::create(&self.parts()?, &vm, request).await
+    }
+
+    async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
+        let parts = self.parts()?;
+        site::restoring::begin(&parts, &vm, request, format!("{caller} at {}", parts.node.name)).await
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {

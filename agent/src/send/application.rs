@@ -17,6 +17,9 @@ impl Sender {
 
     /// Whether the guest is to be frozen for the next instant.
     pub(super) async fn wants_application(&self, line: &mut SenderState) -> bool {
+        if line.is_freeze_asked {
+            return self.node.vms.abilities().await.is_ok_and(|able| able.application_points);
+        }
         let Some(every) = self.application_interval() else {
             line.application.failed = None;
             self.figures.send_modify(|figures| figures.reading.0.application_overdue = None);

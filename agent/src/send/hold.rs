@@ -60,11 +60,12 @@ impl Sender {
         (self.interval() * PATIENCE).max(least)
     }
 
-    /// Whether a planned failover holds the VM over its shutdown, which has a deadline of its own. Then no fault is shown:
-    /// a move gives up on one that lasts.
+    /// Whether a planned failover or a restore holds the VM over its shutdown, which has a deadline of its own. Then no
+    /// fault is shown: a run gives up on one that lasts.
     pub(super) fn waits_for_shutdown(&self, trouble: &Trouble) -> bool {
         let is_read = matches!(trouble, Trouble::Here(refusal) if refusal.code == "vm_frozen");
-        let waits = is_read && self.node.state().vm(self.primary.vm.id).departure.is_some();
+        let (state, vm) = (self.node.state(), self.primary.vm.id);
+        let waits = is_read && (state.vm(vm).departure.is_some() || state.site.restore_of(vm).is_some());
         self.figures.send_if_modified(|figures| waits && figures.fault.take().is_some());
         waits
     }

@@ -27,6 +27,7 @@ mod folder;
 mod hold;
 mod locating;
 mod moved;
+pub(crate) mod on_demand;
 mod parcel;
 pub mod places;
 mod prepare;
@@ -92,6 +93,8 @@ pub struct Sender {
     pub heard: watch::Receiver<Option<Location>>,
     /// Notified when the next change set is wanted immediately.
     pub hurry: Arc<Notify>,
+    /// Requests for a point of this moment.
+    pub demands: tokio::sync::mpsc::Receiver<on_demand::Demand>,
     /// The session slots at other nodes.
     pub places: Places,
     /// How many senders of this node may transfer at the same time.
@@ -125,6 +128,8 @@ struct SenderState {
     unadmitted: bool,
     /// The content of the last instant, if the VM service knew what was written before it.
     tracked: Option<Root>,
+    /// Whether the guest is frozen for this cycle on request.
+    is_freeze_asked: bool,
     application: crate::decide::send::application::History,
     patience: crate::decide::send::patience::Patience,
 }
@@ -174,6 +179,7 @@ impl Sender {
             borrowed: false,
             unadmitted: false,
             tracked: None,
+            is_freeze_asked: false,
             application: Default::default(),
         };
         self.show_points(&line);
@@ -183,13 +189,17 @@ impl Sender {
         let mut pace = Cycle::starting(self.node.outside.clock.now(), interval).spread(self.primary.vm.id);
         loop {
             let now = self.node.outside.clock.now();
-            tokio::select! {
-                () = sleep(pace.due().since(now)) => {}
-                () = self.hurry.notified() => {}
+            let demand = tokio::select! {
+                () = sleep(pace.due().since(now)) => None,
+                () = self.hurry.notified() => None,
+                Some(demand) = self.demands.recv() => Some(demand),
                 () = make_room(&mut line) => continue,
-            }
+            };
             let begun = self.begin_count(&line, &pace);
-            self.one_cycle(&mut line).await;
+            match demand {
+                Some(demand) => self.meet(&mut line, demand).await,
+                None => self.one_cycle(&mut line).await,
+            }
             pace.ended(self.node.outside.clock.now());
             self.count(begun, &pace).await;
             self.compare_clocks(&mut line).await;

@@ -16,7 +16,7 @@ use landfall_proto::model::{Command, Frequency, Primary, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::State;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
@@ -28,6 +28,7 @@ use crate::node::targets::control_target;
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
 use crate::send::limits::Limits;
+use crate::send::on_demand::{Demand, WAITING};
 use crate::send::places::Places;
 use crate::send::tally::{Tallies, Tally};
 use crate::send::transfers::Transfers;
@@ -68,6 +69,7 @@ struct Running {
     heard: watch::Sender<Option<Location>>,
     hurry: Arc<Notify>,
     nudge: Arc<Notify>,
+    demands: mpsc::Sender<Demand>,
 }
 
 impl Drop for Running {
@@ -208,7 +210,7 @@ impl Senders {
         });
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
-            let released = state.vm(vm).is_released();
+            let released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
             let free =
                 primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
             let mine = primary.sender == Some(self.node.me) && free;
@@ -241,6 +243,7 @@ impl Senders {
         let (heard, hearing) = watch::channel(None);
         let hurry = Arc::new(Notify::new());
         let nudge = Arc::new(Notify::new());
+        let (demands, demanded) = mpsc::channel(WAITING);
         let tally = self.tallies.of(primary);
         let zone = state.resolved_settings().bandwidth_limit.zone;
         self.ask_what_was_sent(state, primary.vm.id, &tally);
@@ -252,6 +255,7 @@ impl Senders {
             figures,
             heard: hearing,
             hurry: Arc::clone(&hurry),
+            demands: demanded,
             places: self.places.clone(),
             transfers: self.transfers.clone(),
             copies: self.copies.clone(),
@@ -261,7 +265,11 @@ impl Senders {
         };
         tracing::info!(vm = %primary.vm.name, to = %primary.to, epoch = %primary.sender_epoch, "sending");
         let task = tokio::spawn(sender.run()).abort_handle();
-        Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry })
+        Ok(Running { primary: primary.clone(), task, figures: shown, heard, nudge, hurry, demands })
+    }
+
+    pub(super) fn demands(&self, vm: VmId) -> Option<mpsc::Sender<Demand>> {
+        Some(self.running.lock().get(&vm)?.demands.clone())
     }
 
     pub(crate) fn sender_folder(&self, vm: VmId) -> SenderFolder {

@@ -14,6 +14,7 @@ use landfall_vm::site::FilesQuestion;
 use super::{arriving, commit, connecting, history, moving, removing, screens, signs, steps};
 use crate::node::blocking::blocking;
 use crate::node::peers;
+use crate::vms::actions::rewinding;
 use crate::vms::parts::Parts;
 
 fn unknown_request() -> Refusal {
@@ -61,6 +62,9 @@ pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<Mem
         MemberRequest::Connection(_, vm, verb) => {
             MemberAnswer::Connection(Form, connecting::here(parts, vm, verb).await?)
         }
+        MemberRequest::Rewind(_, vm, asked) => {
+            MemberAnswer::Rewind(Form, Box::pin(rewinding::here(parts, vm, asked)).await?)
+        }
         _ => return Err(unknown_request()),
     }))
 }
@@ -107,6 +111,9 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));
+        }
+        SiteRequest::Rewind(_, vm, asked) => {
+            return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(parts, from, vm, asked).await?)));
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),

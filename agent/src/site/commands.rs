@@ -220,7 +220,7 @@ async fn at_home(parts: &Parts, run: SiteRun, selection: &Selection, check: bool
     Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
 }
 
-async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal> {
+pub(super) async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.into_iter().next().map_or(Ok(()), Err)?;
     let node = &parts.node;
     let SiteRun { goal, peer, token, .. } = plan.run.clone();
@@ -261,12 +261,16 @@ async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option
     None
 }
 
-fn planned(parts: &Parts, state: &State, RunPlan { run, notes, mut warnings, blockers }: RunPlan) -> RunStatus {
+pub(super) fn planned(
+    parts: &Parts,
+    state: &State,
+    RunPlan { run, notes, mut warnings, blockers }: RunPlan,
+) -> RunStatus {
     let mut status = run_view::status(state, None, &run, parts.watch.silent_since(&run.peer));
     for vm in &mut status.vms {
         vm.notes.extend(notes.iter().filter(|(of, _)| *of == vm.uuid).map(|(_, note)| note.clone()));
     }
-    if !run.goal.has_two_halves() {
+    if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
             overview::memory(parts, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
         let drill = site::last_drill(state, &run.peer)

@@ -151,7 +151,8 @@ impl<'p> Driver<'p> {
                 let run = self.run(&state)?;
                 let signs = self.signs(&state, run).await;
                 let orders = self.decide(&state, run, &signs, |situation| situation.orders());
-                let has_steps = run.arrives && (has_steps || state.site.awaits_steps(self.number));
+                let has_steps =
+                    run.arrives && run.goal != Goal::Restore && (has_steps || state.site.awaits_steps(self.number));
                 Some((if has_steps { among(&state, self.number, run, orders) } else { orders }, self.interval(run)))
             });
             let mut done = Vec::new();

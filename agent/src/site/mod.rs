@@ -2,7 +2,7 @@
 //! by the steps that single VMs have.
 //!
 //! - `plans`, `guest_networks`, `sharing`, `protecting`, `keeping`, `history`: what is kept up on quiet days;
-//! - `commands`: beginning, showing and cancelling a run, with the plans of `starting`, `moving` and `arriving`;
+//! - `commands`: beginning, showing and cancelling a run, with the plans of `starting`, `moving`, `arriving` and `restoring`;
 //! - `homeward`, `rerouting`, `adopting`: which VMs a failback takes, giving a VM another destination, or another home;
 //! - `large`: what keeps a run of thousands of VMs within frames and deadlines;
 //! - `driving` and `steps`: the owner's part; `signs` and `screens`: each node's part; `connecting`: the way into a drill;
@@ -26,6 +26,7 @@ pub mod plans;
 pub mod protecting;
 pub mod removing;
 mod rerouting;
+pub mod restoring;
 pub mod room;
 pub mod screens;
 mod sharing;
@@ -60,6 +61,7 @@ pub async fn run(parts: Parts) {
         Box::pin(keeping::keep(&parts)),
         Box::pin(keeping::date(&parts)),
         Box::pin(history::record(&parts)),
+        Box::pin(parts.replicas.watch_trails()),
     );
 }
 

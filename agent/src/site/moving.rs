@@ -52,7 +52,7 @@ pub(super) async fn ask_for_plan(parts: &Parts, peer: &Fqdn, asked: SiteRequest)
     let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
     match ask_peer(&parts.node, peer, &question::site(asked), deadline).await? {
         SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
-        SiteAnswer::Half(_) => Err(mismatched(peer.as_str())),
+        _ => Err(mismatched(peer.as_str())),
     }
 }
 

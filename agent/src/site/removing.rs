@@ -70,9 +70,12 @@ pub async fn remove(parts: &Parts, selector: &VmSelector, request: PointRemove) 
     }
     let in_sync = state.replicas.get(&vm).into_iter().flat_map(|replica| &replica.in_sync);
     let silent = in_sync.filter(|member| listed.iter().all(|(answers, _)| answers != *member));
+    let is_kept = |number: &u64| {
+        state.site.kept(vm, *number).is_some() || state.site.labels_of(vm, now).any(|one| one.point.sequence == *number)
+    };
     let mut removed = PointsRemoved {
         uuid: vm,
-        kept: points.iter().copied().filter(|number| state.site.kept(vm, *number).is_some()).collect(),
+        kept: points.iter().copied().filter(is_kept).collect(),
         points: points.into_iter().collect(),
         freed_bytes: BTreeMap::new(),
         silent: silent.map(|member| name(&state, *member)).collect(),
@@ -96,6 +99,9 @@ pub(super) async fn here(parts: &Parts, vm: VmId, points: Vec<PointName>) -> Res
     let message = format!("an operator has removed the points {numbers:?} of {vm}");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
+    if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
+        commit(node, SiteChange::Unlabel(Form, vm, points.clone())).await?;
+    }
     let drop: Vec<u64> =
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
     let held = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !drop.is_empty());

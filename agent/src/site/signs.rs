@@ -42,7 +42,8 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
         step: figures.step,
         running: parts.node.vms.vms().map(|reports| reports.iter().any(runs)),
         is_sent: sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some() && sender.fault.is_none()),
-        fault: unaddressed.or(figures.fault).or(sender.and_then(|sender| sender.fault)),
+        // A restore waits for its sender itself, and words what holds that up.
+        fault: unaddressed.or(figures.fault).or(sender.filter(|_| run.goal != Goal::Restore).and_then(|one| one.fault)),
         guest,
         ..parts.failover.home_signs(vm)
     }

@@ -8,6 +8,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
 use landfall_proto::{Class, Refusal};
@@ -22,7 +23,7 @@ use crate::decide::site::capacity;
 use crate::decide::site::run::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
 use crate::decide::vms::verb::runs_from_later;
 use crate::node::{heard, question, sight};
-use crate::vms::actions::failover;
+use crate::vms::actions::{failover, rewinding};
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
@@ -76,7 +77,7 @@ async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<P
     }
 }
 
-/// The newest point of `replica` that was here by `before`, and whose number is at most `up_to`.
+/// The newest point or tick of `replica` that was here by `before`, and whose number is at most `up_to`.
 pub(super) async fn point_of(
     parts: &Parts,
     state: &State,
@@ -92,7 +93,27 @@ pub(super) async fn point_of(
             _ => None,
         }
     };
-    Ok(dating::newest_before(state, vm, &points, before, seen.await).cloned())
+    let point = dating::newest_before(state, vm, &points, before, seen.await).cloned();
+    let tick = match before.filter(|_| state.rewind_span().is_some()) {
+        Some(time) => tick_of(parts, replica, time).await?,
+        None => None,
+    };
+    let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
+    Ok(tick.into_iter().chain(point).max_by_key(|point| point.sequence))
+}
+
+/// Refused if no node with a trail answers: a listed point may be hours older.
+async fn tick_of(parts: &Parts, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
+    let find = |member| rewinding::ask(parts, member, replica.vm.id, RewindRequest::Find(time));
+    let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
+        (Err(silent), Some(copy)) if silent.class == Class::Unreachable => find(*copy).await,
+        (found, _) => found,
+    };
+    match found {
+        Ok(RewindAnswer::Point(tick, _)) => Ok(Some(tick)),
+        Err(silent) if silent.class == Class::Unreachable => Err(silent),
+        _ => Ok(None),
+    }
 }
 
 /// Where the points of `vm` lie: its replica, or else the first former one.

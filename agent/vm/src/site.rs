@@ -124,12 +124,15 @@ pub struct Opening {
     pub image: Image,
     /// The definition with which its VM has left, if it is to be written. Otherwise the VM is here, and it is only read.
     pub retired: Option<String>,
+    /// Whether it is to be written although its VM is here, for a restore.
+    #[serde(default)]
+    pub in_place: bool,
 }
 
 impl Opening {
     /// See the fields.
     pub fn new(image: Image, retired: Option<String>) -> Self {
-        Self { image, retired }
+        Self { image, retired, in_place: false }
     }
 }
 

@@ -35,6 +35,8 @@ pub struct Terms {
     pub(crate) cable_ports: BTreeMap<String, u16>,
     /// Whether another node writes the images that are reserved, and this one only bars them.
     pub for_other_node: bool,
+    /// Whether the images that are reserved are those that the VM has here now, for a restore.
+    pub in_place: bool,
     /// Whether Pacemaker ran the VM here. The service knows that itself.
     #[serde(skip)]
     pub(crate) was_pacemakers: bool,

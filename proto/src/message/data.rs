@@ -12,11 +12,13 @@ use crate::level::Form;
 use crate::message::broker::Location;
 use crate::message::control::{Consistency, Point};
 use crate::message::pass::PassHello;
+use crate::message::rewind::FetchHello;
 use crate::model::DiskSpec;
 use crate::refusal::Refusal;
 
 /// Opens a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Hello {
     /// A primary's node sends change sets.
     Send {
@@ -46,6 +48,8 @@ pub enum Hello {
         /// The VM.
         vm: VmId,
     },
+    /// A primary's node fetches the differences for a restore: see [`super::rewind`].
+    Fetch(Form<5>, Box<FetchHello>),
 }
 
 /// The answer to [`Hello`].

@@ -18,5 +18,6 @@ pub mod pass;
 pub mod point;
 pub mod reach;
 pub mod reading;
+pub mod rewind;
 pub mod site;
 pub mod traffic;

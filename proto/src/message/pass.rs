@@ -8,7 +8,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, Fingerprint, SenderEpoch, VmId};
+use crate::id::{Epoch, Fingerprint, SenderEpoch, UnixMillis, VmId};
+use crate::level::Form;
 use crate::message::data::{ChangeSet, Extent, Tip};
 use crate::refusal::Refusal;
 
@@ -32,6 +33,7 @@ pub struct PassHello {
 
 /// A frame from the holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum PassRequest {
     /// A change set begins.
     Begin(ChangeSet),
@@ -44,6 +46,8 @@ pub enum PassRequest {
     },
     /// Every node of the in-sync set has staged it: apply and list it.
     Apply(Tip),
+    /// It began to arrive at the holder at this time. Sent after `Begin`, if the site keeps trails.
+    Dated(Form<5>, Tip, UnixMillis),
 }
 
 /// An answer to the holder.

@@ -96,6 +96,8 @@ impl Note {
             "snapshots_left_behind",
             "pacemaker_file_outdated",
             "addresses_not_set",
+            "trail_short",
+            "trail_damaged",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

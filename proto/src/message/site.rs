@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
+use crate::message::rewind::{RewindAnswer, RewindRequest};
 use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
@@ -52,6 +53,8 @@ pub enum SiteRequest {
     Stuck(Form<5>, Vec<VmId>),
     /// The guests of our VMs have said so.
     GuestNetworks(Form<5>, Vec<(VmId, GuestNetwork)>),
+    /// About the past of this VM of ours.
+    Rewind(Form<5>, VmId, RewindRequest),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -69,11 +72,14 @@ pub struct RunPlan {
 
 /// The answer to a [`SiteRequest`] that has more to say than "done".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum SiteAnswer {
     /// To Arrive and Failback.
     Plan(RunPlan),
     /// To Half; `None` if there is no such run.
     Half(Option<SiteRun>),
+    /// To Rewind.
+    Rewind(Form<5>, RewindAnswer),
 }
 
 /// A request of a member, for a run or for the page.
@@ -121,6 +127,8 @@ pub enum MemberRequest {
     Steps(Form<5>),
     /// Do this with a TCP connection to your copy of this VM in a drill.
     Connection(Form<5>, VmId, ConnectionVerb),
+    /// About the past of this VM.
+    Rewind(Form<5>, VmId, RewindRequest),
 }
 
 /// What is done with a TCP connection to a copy in a drill. Each has a number, and counts its bytes in both directions,
@@ -286,6 +294,8 @@ pub enum MemberAnswer {
     Steps(Form<5>, Vec<StepFile>),
     /// To Connection.
     Connection(Form<5>, ConnectionNews),
+    /// To Rewind.
+    Rewind(Form<5>, RewindAnswer),
 }
 
 // The names under which these were released.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
 use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return};
+use crate::refusal::Refusal;
 
 /// A step of one VM that agents know since level 5.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,4 +99,39 @@ pub struct Dating {
     pub add: Vec<(PointName, UnixMillis)>,
     /// The numbers of dated points that are no longer listed.
     pub drop: Vec<u64>,
+}
+
+/// What keeps a point for a time, beside all others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    /// The point.
+    pub point: PointName,
+    /// What a person has called it: data only.
+    pub text: String,
+    /// When it goes.
+    pub until: UnixMillis,
+    /// Whether it has what a restore has overwritten.
+    pub undoes: bool,
+}
+
+impl Label {
+    /// For how many days a point stays unless another time is asked for.
+    pub const DAYS: u64 = 7;
+    /// The most days.
+    pub const DAYS_MAX: u64 = 90;
+    const TEXT_MAX: usize = 100;
+
+    /// Refuses a `text` that is not one short line, and too many `seconds`.
+    pub fn check(text: &str, seconds: u64) -> Result<(), Refusal> {
+        if text.chars().count() > Self::TEXT_MAX || text.contains(char::is_control) {
+            return Err(Refusal::invalid("label", text, "give one line of at most 100 characters"));
+        }
+        // Whole days, since the clocks of two sites differ.
+        match seconds / 86_400 {
+            days if days > Self::DAYS_MAX => {
+                Err(Refusal::invalid("keep", &format!("{days}d"), "keep it for up to 90d"))
+            }
+            _ => Ok(()),
+        }
+    }
 }

@@ -38,7 +38,7 @@ pub use command::{Answer, Command, Outcome, Proposal};
 pub use compression::Compression;
 pub use external::{External, HOST_MAX, HostPort};
 pub use guest_network::{GuestAdapter, GuestNetwork, Readdressing};
-pub use history::{Dating, HistoryStep, OldCopy, Provenance, Rewind};
+pub use history::{Dating, HistoryStep, Label, OldCopy, Provenance, Rewind};
 pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
 pub use network::{NetworkChange, NetworkRule, RuleServers};

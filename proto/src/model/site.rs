@@ -6,15 +6,16 @@ use super::plan::shorten;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Level};
 use crate::model::{
-    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, LaunchImage, Moment, NetworkRule, PointName, Profile,
+    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, Moment, NetworkRule, PointName, Profile,
     PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, StepOutcome, VmPlan,
 };
 use crate::refusal::Refusal;
 
 /// What a run is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Goal {
     /// The VMs' site is lost, and their replicas start.
     Failover,
@@ -24,9 +25,31 @@ pub enum Goal {
     Failback,
     /// Copies of the VMs start on a test network.
     Drill,
+    /// One VM gets an older state in its own images, at its own site.
+    Restore,
+}
+
+impl Serialize for Goal {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if *self == Self::Restore && !serializer.is_human_readable() {
+            crate::level::need(Level(5));
+        }
+        serializer.serialize_unit_variant("Goal", *self as u32, self.word())
+    }
 }
 
 impl Goal {
+    /// It as a noun.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Failover => "failover",
+            Self::Move => "move",
+            Self::Failback => "failback",
+            Self::Drill => "drill",
+            Self::Restore => "restore",
+        }
+    }
+
     /// Whether both sites take part, each with a run of its own.
     pub fn has_two_halves(self) -> bool {
         matches!(self, Self::Move | Self::Failback)
@@ -51,7 +74,7 @@ pub enum RunStep {
     Stopping,
     /// It is off, and the other site has all that it wrote.
     Stopped,
-    /// The right to run it goes to the other site.
+    /// The right to run it goes to the other site; in a restore, its images are written.
     Released,
     /// It is being started.
     Starting,
@@ -336,4 +359,10 @@ pub enum SiteChange {
     AddRule(Form<5>, NetworkRule, RuleServers),
     /// The steps of this run have run at this moment.
     Steps(Form<5>, u64, Moment, Vec<StepOutcome>),
+    /// A point of this replica gets a label.
+    Label(Form<5>, VmId, Label),
+    /// An operator has removed these points of this VM.
+    Unlabel(Form<5>, VmId, Vec<PointName>),
+    /// This node moves the restore of this number on, from this step.
+    Restored(Form<5>, MemberId, u64, RunStep, Box<Progress>),
 }

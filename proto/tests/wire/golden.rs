@@ -28,6 +28,7 @@ use landfall_proto::message::join::{self, Ask, Invitation, JoinAnswer, JoinReque
 use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::message::reading::{CopyProgress, DiskReading, GuestFreeze, Note, ReadingFigures};
+use landfall_proto::message::rewind::FetchHello;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
@@ -329,7 +330,7 @@ fn entry() -> AuthorizationEntry {
     }
 }
 
-fn point() -> Point {
+pub fn point() -> Point {
     Point {
         sequence: 12,
         taken_at: UnixMillis(1_795_305_600_000),
@@ -941,7 +942,9 @@ fn data_messages() {
         staged: Some(tip()),
     };
     let copying = Hello::Copy { vm: vm(), epoch: epoch(4) };
-    check_all("data_hello", &[sending, copying, Hello::Pass(Box::new(passing)), Hello::Leaves { vm: vm() }]);
+    let (from, to, disks) = (point_name(), point_name(), vec!["vda".parse().unwrap()]);
+    let fetching = Hello::Fetch(Form, Box::new(FetchHello { vm: vm(), from, to, disks, resume_at: 2 }));
+    check_all("data_hello", &[sending, copying, Hello::Pass(Box::new(passing)), Hello::Leaves { vm: vm() }, fetching]);
     let staged = Some(Staged { tip: tip(), extents: 77 });
     let welcomes = [
         Welcome::Ready { newest: Some(tip()), staged, comparable: true, points: vec![point()], confirmed: true },
@@ -1020,6 +1023,7 @@ fn pass_messages() {
         PassRequest::Extent(extent),
         PassRequest::End { extents: 3 },
         PassRequest::Apply(tip()),
+        PassRequest::Dated(Form, tip(), UnixMillis(31)),
     ];
     check_all("pass_request", &requests);
     let answers = [

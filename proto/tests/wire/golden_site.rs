@@ -3,14 +3,17 @@
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
+use landfall_proto::message::rewind::{
+    FetchAnswer, Gap, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
+};
 use landfall_proto::message::site::{
     ConnectionNews, ConnectionVerb, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest,
     RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
-    HistoryStep, Loss, Moment, NetworkRule, Profile, Progress, Protection, Proven, Readdressing, Rewind, RuleServers,
-    RunOptions, RunStep, RunVm, SiteChange, SiteRun, StepFile, StepOutcome, VmPlan,
+    HistoryStep, Label, Loss, Moment, NetworkRule, Profile, Progress, Protection, Proven, Readdressing, Rewind,
+    RuleServers, RunOptions, RunStep, RunVm, SiteChange, SiteRun, StepFile, StepOutcome, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
@@ -104,6 +107,9 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::GuestNetworks(Form, cap(), guest_networks()),
         SiteChange::AddRule(Form, rule, RuleServers { gateways: vec![[10, 9, 0, 1].into()], dns: vec![[9; 4].into()] }),
         SiteChange::Steps(Form, 1, Moment::VmReady(vm()), vec![outcome]),
+        SiteChange::Label(Form, vm(), label()),
+        SiteChange::Unlabel(Form, vm(), vec![point_name()]),
+        SiteChange::Restored(Form, MemberId::from_number(3), 1, RunStep::Stopped, Box::default()),
     ]
 }
 
@@ -156,7 +162,7 @@ fn history_steps() -> [HistoryStep; 10] {
     ]
 }
 
-fn site_requests() -> [SiteRequest; 15] {
+fn site_requests() -> [SiteRequest; 16] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -173,18 +179,20 @@ fn site_requests() -> [SiteRequest; 15] {
         SiteRequest::Provenances(Form, vec![provenance()]),
         SiteRequest::Stuck(Form, vec![vm()]),
         SiteRequest::GuestNetworks(Form, guest_networks()),
+        SiteRequest::Rewind(Form, vm(), RewindRequest::Make(Which::Number(5))),
     ]
 }
 
-fn site_answers() -> [SiteAnswer; 2] {
+fn site_answers() -> [SiteAnswer; 3] {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
     [
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
         SiteAnswer::Half(Some(run())),
+        SiteAnswer::Rewind(Form, RewindAnswer::Making),
     ]
 }
 
-fn job_requests() -> [MemberRequest; 17] {
+fn job_requests() -> [MemberRequest; 18] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -204,10 +212,11 @@ fn job_requests() -> [MemberRequest; 17] {
         MemberRequest::Room(Form),
         MemberRequest::Steps(Form),
         MemberRequest::Connection(Form, vm(), ConnectionVerb::Open(80)),
+        MemberRequest::Rewind(Form, vm(), RewindRequest::Label(label())),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 13] {
+fn job_answers() -> [MemberAnswer; 14] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -238,6 +247,7 @@ fn job_answers() -> [MemberAnswer; 13] {
         MemberAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
         MemberAnswer::Steps(Form, vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
         MemberAnswer::Connection(Form, ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
+        MemberAnswer::Rewind(Form, listing()),
     ]
 }
 
@@ -274,10 +284,40 @@ fn sites_and_their_runs() {
     );
     use ConnectionVerb::{Close, Open, Receive, Send, Try};
     check_all("connection_verb", &[Try(80), Open(80), Send(3, 9, vec![1]), Receive(3, 9), Close(3)]);
-    check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill]);
+    check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill, Goal::Restore]);
     let before = [Waiting, Protecting, Writing, Prepared, Stopping, Stopped, Released];
     let after = [Starting, Booting, Booted, Finishing, Done, Failed, Cancelled, LeftOut];
     check_all("run_step", &[&before[..], &after].concat());
     let (silent, answers) = (GuestSigns::Silent("port 80".into()), GuestSigns::Answers("guest agent".into()));
     check_all("guest_signs", &[GuestSigns::Unknown, GuestSigns::Unaskable, silent, answers]);
+}
+
+fn label() -> Label {
+    Label { point: point_name(), text: "before the update".into(), until: UnixMillis(70), undoes: true }
+}
+
+fn listing() -> RewindAnswer {
+    let (from, to) = (UnixMillis(31), UnixMillis(32));
+    let (gaps, rows) =
+        (vec![Gap { from, to, is_damage: true }], vec![TickRow { sequence: 5, at: to, ticks: 2, bytes: 9 }]);
+    let trail = TrailFigures { span: Some((from, to)), ticks: 3, stored_bytes: 4096, gaps, rows };
+    let (node, points, labels) = ("r1".parse().unwrap(), vec![crate::golden::point()], vec![label()]);
+    RewindAnswer::Listing(Box::new(TrailListing { node, rewind_seconds: Some(60), trail, points, labels }))
+}
+
+#[test]
+fn going_back_in_time() {
+    use RewindRequest::{Create, Find, List, Make, Plan};
+    let (at, roots) = (UnixMillis(31), Vec::from_iter(disks().into_iter().map(|disk| (disk, point_name().root))));
+    let (list, labelled) = (List(Window { from: at, to: UnixMillis(32), rows: 120 }), RewindRequest::Label(label()));
+    check_all("which", &[Which::Number(5), Which::Before(at)]);
+    check_all(
+        "rewind_request",
+        &[list, Make(Which::Before(at)), labelled, Find(at), Create("a".into(), 60), Plan(roots.clone())],
+    );
+    let (made, notes) =
+        (RewindAnswer::Point(crate::golden::point(), roots), RewindAnswer::Notes(vec!["a note".into()]));
+    check_all("rewind_answer", &[listing(), made, RewindAnswer::Making, RewindAnswer::Done, notes]);
+    let end = FetchAnswer::Part(landfall_proto::message::data::DataRequest::End { extents: 3 });
+    check_all("fetch_answer", &[end, FetchAnswer::Working, FetchAnswer::Refused(refusal())]);
 }

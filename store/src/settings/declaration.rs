@@ -71,7 +71,7 @@ impl Declaration {
             TIME_ZONE => Level(2),
             "application_points" | "notify_mail" | "notify_after" => Level(3),
             "drill" | "keep_days" | "recovery_target" => Level(4),
-            "failover_reserve" => Level(5),
+            "failover_reserve" | "rewind" => Level(5),
             _ => Level::FIRST,
         }
     }
@@ -255,6 +255,14 @@ pub const DECLARATIONS: &[Declaration] = &[
         hyper_v: "",
         prose: "For how many days replicas keep points that their primary cannot remove: one a day for a week, then one a \
                 week. 0 removes them all. Set it at the replicas' cluster.",
+    },
+    Declaration {
+        key: "rewind",
+        kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(14 * 24 * 3600) },
+        default: None,
+        hyper_v: "",
+        prose: "For how long every change set is kept, so that `--before` reaches the state after each one. That takes as \
+                much room as the VMs send in this time. Without a value it is off. Set it at the replicas' cluster.",
     },
     Declaration {
         key: "failover_reserve",

@@ -116,10 +116,10 @@ impl State {
         }
     }
 
-    /// Refuses what must not happen to a VM whose right to run is on its way, or elsewhere.
+    /// Refuses what must not happen to a VM whose right to run is on its way or elsewhere, or that is being restored.
     pub(super) fn refuse_departing(&self, vm: VmId) -> Result<(), Refusal> {
         match self.departures.get(&vm) {
-            None => Ok(()),
+            None => self.site.refuse_restoring(vm),
             Some(_) => Err(Refusal::new(Class::Refused, "failing_over", format!("VM {vm} has a planned failover"))
                 .field("vm")
                 .remedy(format!(

@@ -254,8 +254,10 @@ impl State {
             return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary"));
         }
         self.refuse_promoted(vm)?;
-        // A primary cannot remove kept points. A later Place finds the replica where it is.
-        if primary.is_some() && self.site.kept_of(vm).next().is_some() {
+        // A primary cannot remove kept or labelled points, or a trail. A later Place finds the replica where it is.
+        let has_trail = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|one| one.acknowledged);
+        let has_label = self.site.labels_of(vm, entry.at).next().is_some();
+        if primary.is_some() && (has_trail || has_label || self.site.kept_of(vm).next().is_some()) {
             self.site.ended.put(vm, entry.at);
             return Ok(Outcome::Done);
         }

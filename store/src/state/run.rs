@@ -28,9 +28,14 @@ pub enum Start {
 }
 
 impl SiteState {
-    /// The runs that have not ended: at most one for each peer.
+    /// The runs that have not ended: at most one for each peer, beside restores.
     pub fn active(&self) -> impl Iterator<Item = (u64, &SiteRun)> {
         self.runs.iter().filter(|(_, run)| run.ended_at.is_none()).map(|(number, run)| (*number, run))
+    }
+
+    /// That run with `peer`. A restore concerns one VM, and must not stand in the way of a failover.
+    fn active_with(&self, peer: &Fqdn) -> Option<(u64, &SiteRun)> {
+        self.active().find(|(_, run)| run.peer == *peer && run.goal != Goal::Restore)
     }
 
     /// The runs with `peer`, newest first.
@@ -69,7 +74,7 @@ fn refused(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
 
-fn overtaken(run: u64) -> Refusal {
+pub(super) fn overtaken(run: u64) -> Refusal {
     refused("run_moved_on", format!("site run {run} has moved on meanwhile"), "see `landfall site status`")
 }
 
@@ -105,11 +110,13 @@ impl State {
 
     /// Why a run of this `goal` cannot begin with `peer`. A failover ends a drill, or a move that has not arrived.
     pub fn refuse_run(&self, peer: &Fqdn, goal: Goal) -> Result<(), Refusal> {
-        let Some((number, other)) = self.site.active().find(|(_, run)| run.peer == *peer) else { return Ok(()) };
+        let mut restores = self.site.restores().filter(|(_, run, _)| goal == Goal::Move && run.peer == *peer);
+        restores.try_for_each(|(.., row)| self.site.refuse_restoring(row.vm))?;
+        let Some((number, other)) = self.site.active_with(peer) else { return Ok(()) };
         let gives_way = match other.goal {
             Goal::Drill => goal != Goal::Drill,
             Goal::Move | Goal::Failback => goal == Goal::Failover && other.arrives,
-            Goal::Failover => false,
+            _ => false,
         };
         if gives_way {
             return Ok(());
@@ -137,9 +144,13 @@ impl State {
         if let Some(row) = run.taking_part().find(is_foreign) {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
         }
-        self.refuse_run(&run.peer, run.goal)?;
-        let other = self.site.active().find(|(_, other)| other.peer == run.peer).map(|(number, _)| number);
-        other.into_iter().for_each(|number| self.give_run_up(entry, number, None));
+        if run.goal == Goal::Restore {
+            run.vms.iter().try_for_each(|row| self.refuse_restore(row.vm))?;
+        } else {
+            self.refuse_run(&run.peer, run.goal)?;
+            let other = self.site.active_with(&run.peer).map(|(number, _)| number);
+            other.into_iter().for_each(|number| self.give_run_up(entry, number, None));
+        }
         let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
         let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
         run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
@@ -279,12 +290,16 @@ impl State {
         Ok(())
     }
 
-    /// Why a move can no longer be cancelled.
+    /// Why a move or a restore can no longer be cancelled.
     pub fn refuse_released(&self, run: &SiteRun) -> Result<(), Refusal> {
         let has_left = |row: &RunVm| {
             let is_taken = self.promotions.get(&row.vm).is_some_and(|promotion| promotion.order.is_some());
             (run.arrives && is_taken) || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
         };
+        if run.goal == Goal::Restore && run.vms.iter().any(has_left) {
+            let remedy = "let it end; `landfall site status` then names the command that undoes it";
+            return Err(refused("released", "the restore has begun to write the VM's images".to_owned(), remedy));
+        }
         if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
         }
@@ -302,7 +317,7 @@ impl State {
             return Ok(());
         }
         // A failover is taken back VM by VM, also after its end.
-        let other = self.site.active().find(|(other, active)| *other != number && active.peer == run.peer);
+        let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
             let remedy = "cancel that one first: `landfall site cancel`";
             return Err(refused("site_run", format!("site run {other} has not ended"), remedy));

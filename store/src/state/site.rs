@@ -4,8 +4,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, Moment, Outcome, PointName, Primary, PromotionId, Protection,
-    Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
+    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, Label, Moment, Outcome, PointName, Primary, PromotionId,
+    Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +68,8 @@ pub struct SiteState {
     pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
     /// What has come of the steps of runs.
     pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
+    /// The labelled points of each VM, oldest first.
+    pub(super) labels: Table<VmId, Vec<Label>>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -106,6 +108,7 @@ pub(super) enum SiteRow {
     GuestNetwork(Form<5>, VmId, GuestNetwork),
     RuleServers(Form<5>, (Fqdn, Subnet), RuleServers),
     Steps(Form<5>, (u64, Moment), Vec<StepOutcome>),
+    Labels(Form<5>, VmId, Vec<Label>),
 }
 
 impl SiteState {
@@ -144,6 +147,7 @@ impl SiteState {
             .chain(self.guest_networks.iter().map(|(vm, one)| SiteRow::GuestNetwork(Form, *vm, one.clone())))
             .chain(self.rule_servers.iter().map(|(rule, one)| SiteRow::RuleServers(Form, rule.clone(), one.clone())))
             .chain(self.steps.iter().map(|(when, all)| SiteRow::Steps(Form, *when, all.clone())))
+            .chain(self.labels.iter().map(|(vm, all)| SiteRow::Labels(Form, *vm, all.clone())))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -172,6 +176,7 @@ impl SiteState {
             SiteRow::GuestNetwork(_, vm, network) => self.guest_networks.put(vm, network),
             SiteRow::RuleServers(_, rule, servers) => self.rule_servers.put(rule, servers),
             SiteRow::Steps(_, when, outcomes) => self.steps.put(when, outcomes),
+            SiteRow::Labels(_, vm, labels) => self.labels.put(vm, labels),
         }
     }
 
@@ -207,6 +212,7 @@ impl SiteState {
         self.stuck.take(&vm);
         self.bars.take(&vm);
         self.guest_networks.take(&vm);
+        self.labels.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -277,6 +283,9 @@ impl State {
             SiteChange::GuestNetworks(_, site, all) => self.learn_guest_networks(site, all),
             SiteChange::AddRule(_, rule, servers) => return self.add_rule_with(rule, servers),
             SiteChange::Steps(_, run, moment, outcomes) => self.record_steps(*run, *moment, outcomes),
+            SiteChange::Label(_, vm, label) => self.label(entry, *vm, label)?,
+            SiteChange::Unlabel(_, vm, points) => self.site.unlabel(*vm, points),
+            SiteChange::Restored(_, by, run, from, to) => self.advance_restore(entry, (*by, *run, *from), to)?,
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)

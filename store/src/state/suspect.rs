@@ -70,7 +70,8 @@ impl State {
     /// chosen this one, because that site may never drop it.
     pub fn is_locked(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
-        record.departure.is_some() || record.is_right_unknown() || (record.rival.is_some() && !self.overrules(vm))
+        let is_disputed = record.is_right_unknown() || (record.rival.is_some() && !self.overrules(vm));
+        record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 
     /// Whether an operator has chosen the recovered `vm` over a branch of the suspect site.

@@ -1,4 +1,4 @@
-//! Volumes that a failback writes at one node, and from which no other node may start a VM meanwhile.
+//! Volumes that a failback or a restore writes at one node, and from which no other node may start a VM meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::limits;
 pub struct VolumeBar {
     /// The node that writes them.
     pub by: MemberId,
-    /// The failover by which the VM has left them.
+    /// The failover by which the VM has left them, or the token of its restore.
     pub left_by: PromotionId,
     /// The volumes.
     pub volumes: Vec<LaunchImage>,
@@ -38,7 +38,7 @@ impl State {
             self.site.bars.take(&vm);
             return Ok(());
         }
-        self.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
+        self.replicated(vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
         if volumes.len() > limits::DISKS || volumes.iter().map(|one| one.path.len()).sum::<usize>() > PATHS_MAX {
             return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
         }

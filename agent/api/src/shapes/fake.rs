@@ -206,5 +206,9 @@ answers! { fake, asked;
     GuestFiles => read(&json!({"point": 5, "node": "r1", "lines": [], "left_out": 0}));
     Vec<BranchStatus> => Vec::new();
     BranchExported => read(&json!({"branch": asked[1]["branch"], "node": "r1", "files": []}));
+    PointStatus => samples::point();
+    TrailStatus => read(&json!({
+        "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []
+    }));
     PointsRemoved => read(&json!({"uuid": samples::VM, "points": [], "kept": [], "freed_bytes": 0, "silent": []}));
 }

@@ -14,8 +14,8 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
     pub(crate) use crate::shapes::{
         adoption::*, authorization::*, branch::*, broker::*, ca::*, cluster::*, connection::*, disabled::*, doctor::*,
-        event::*, failover::*, network::*, node::*, notice::*, peer::*, point::*, run::*, seed::*, settings::*,
-        site::*, storage::*, token::*, vm::*, vm_set::*,
+        event::*, failover::*, network::*, node::*, notice::*, peer::*, point::*, rewind::*, run::*, seed::*,
+        settings::*, site::*, storage::*, token::*, vm::*, vm_set::*,
     };
 }
 
@@ -294,6 +294,25 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/points/remove" => "point remove"
         call point_remove(path vm: VmSelector, body request: PointRemove)
             -> Result<PointsRemoved, Refusal> { Err(not_supported()) }
+        /// How far back a VM's trail reaches, and its labelled points. The site that sends the VM asks the other one.
+        GET "/v1/vms/{vm}/trail"
+        call vm_trail(path vm: VmSelector) -> Result<TrailStatus, Refusal> { Err(not_supported()) }
+        /// The same with its ticks.
+        POST "/v1/vms/{vm}/trail" => "point list --from"
+        read vm_ticks(path vm: VmSelector, body request: TrailQuery)
+            -> Result<TrailStatus, Refusal> { Err(not_supported()) }
+        /// Finds a point or a tick, makes it a point, and keeps that for 15 minutes. Other operations take its number.
+        POST "/v1/vms/{vm}/points/make" => "point export --before"
+        read point_make(path vm: VmSelector, body request: PointChoice)
+            -> Result<PointStatus, Refusal> { Err(not_supported()) }
+        /// Takes a labelled point now, at the site that sends the VM.
+        POST "/v1/vms/{vm}/points" => "point create"
+        call point_create(path vm: VmSelector, body request: PointCreate)
+            -> Result<PointStatus, Refusal> { Err(not_supported()) }
+        /// Begins a run that gives a VM an older state in its own images, or finds the same one under way.
+        POST "/v1/vms/{vm}/restore" => "vm restore"
+        read vm_restore(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
+            -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// The branches of a VM that the nodes of this site keep.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

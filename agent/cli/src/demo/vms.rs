@@ -97,6 +97,13 @@ pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
     describe(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
 }
 
+/// Makes a VM with one disk, whose guest is a shell `script`. Returns its folder.
+pub fn scripted(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal> {
+    let (folder, command) = (new_folder(vms, name)?, ["/bin/sh", "-c", script].map(str::to_owned));
+    blank(&folder.join("vda.raw"), SECOND_BYTES)?;
+    describe(&folder, name, &command, &[("vda", "vda.raw".to_owned())], 1).map(|_| folder)
+}
+
 /// Deletes a VM that does not run.
 pub fn remove(vms: &Path, name: &str) -> Result<(), Refusal> {
     let folder = vms.join(name);

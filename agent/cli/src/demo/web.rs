@@ -21,7 +21,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         }
         None => output.step("Two sites are paired, and one replicates its VMs to the other", set_up(scenario)).await?,
     }
-    scenario.run::<Value>("r1", &["settings", "set", "keep_days=14"]).await?;
+    scenario.run::<Value>("r1", &["settings", "set", "keep_days=14", "rewind=1h"]).await?;
     for (site, node) in [("Cluster-P runs the VMs:", "p1"), ("Cluster-R keeps their replicas:", "r1")] {
         let page = Page::open(scenario.nodes.at(node)?.client(), 0).await?;
         output.explain(site);

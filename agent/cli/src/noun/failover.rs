@@ -7,6 +7,7 @@ use hyper::Method;
 use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
 
+use super::rewind::Chosen;
 use super::{failover_text, vm_brief};
 use crate::amount::seconds;
 use crate::amount::{HOUR, MINUTE, Waiting};
@@ -29,15 +30,14 @@ pub(crate) enum Verb {
     Test {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
-        #[arg(long, value_name = "POINT", conflicts_with = "stop")]
-        point: Option<u64>,
+        #[command(flatten)]
+        point: Chosen,
         /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
         /// 0123456789abcdef0123456789abcdef
-        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "stop"])]
+        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "stop"])]
         branch: Option<String>,
         /// Ends the test and removes what the copy wrote. --wait then waits at most 1m. Default: off.
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = ["point", "before"])]
         stop: bool,
         /// Starts immediately, even from a point that was never verified. Otherwise such a point is verified first.
         /// Default: off.
@@ -66,12 +66,11 @@ pub(crate) enum Verb {
     Unplanned {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
-        #[arg(long, value_name = "POINT")]
-        point: Option<u64>,
+        #[command(flatten)]
+        point: Chosen,
         /// Starts a copy of a branch instead, as `failover status` shows it. Default: none. Example: --branch
         /// 0123456789abcdef0123456789abcdef
-        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "verify_first"])]
+        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "verify_first"])]
         branch: Option<String>,
         #[command(flatten)]
         sure: Confirmation,
@@ -181,10 +180,10 @@ fn side(text: &str) -> Result<Side, Refusal> {
 pub(crate) struct Confirmation {
     /// Does not ask for the VM's name as a confirmation. Default: off.
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Gives the VM's name as the confirmation, instead of being asked for it. Example: --name web
     #[arg(long, value_name = "NAME", conflicts_with = "yes")]
-    name: Option<String>,
+    pub(super) name: Option<String>,
 }
 
 /// The default wait for a VM's images to be made and for its start.
@@ -204,7 +203,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "ending the test")
         }
         Verb::Test { vm, point, branch, skip_verify, dry_run, waiting, .. } => {
-            let wait_seconds = waiting.limit();
+            let (point, wait_seconds) = (point.number(&vm, session).await?, waiting.limit());
             let request =
                 FailoverRequest { point, branch, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
             (vm, request, "starting the test")
@@ -218,7 +217,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
             let request = FailoverRequest {
-                point,
+                point: point.number(&vm, session).await?,
                 branch,
                 name,
                 yes,

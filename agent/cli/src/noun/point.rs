@@ -7,6 +7,7 @@ use hyper::Method;
 use landfall_proto::message::control::PointState;
 
 use super::point_remove::{self, Removal};
+use super::rewind::{self, Chosen, Creation, Listing};
 use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
 use crate::session::{Ended, Session};
 use crate::style::Style;
@@ -24,22 +25,21 @@ use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Lists the recovery points of a VM, oldest first.
-    List {
-        /// The VM's name, its UUID, or the first 8 digits of that.
-        vm: VmSelector,
-    },
+    /// Lists the recovery points of a VM, oldest first, and how far back its trail reaches.
+    List(Listing),
+    /// Takes a recovery point now, application-consistent if the guest has an agent. It stays for a week beside all
+    /// others. Run it at the site that runs the VM.
+    Create(Creation),
     /// Writes each disk of a recovery point to a raw image, such as DIR/vda.raw, and verifies it against the point's
     /// root hash. DIR is a folder of the node that receives the replica, which the answer names.
     Export {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
-        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
-        #[arg(long, value_name = "POINT")]
-        point: Option<u64>,
+        #[command(flatten)]
+        point: Chosen,
         /// A branch instead of a point, as `failover status` shows it. No hash covers what a VM wrote there. Default:
         /// none. Example: --branch 0123456789abcdef0123456789abcdef
-        #[arg(long, value_name = "ID", conflicts_with = "point")]
+        #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before"])]
         branch: Option<String>,
         /// How long to wait at most (s, m, h, d). Default: no limit. Example: --timeout 2h
         #[arg(long, value_name = "DURATION", value_parser = timeout)]
@@ -68,9 +68,8 @@ pub(crate) enum Verb {
         path: String,
         /// A folder of that node to copy it into. A folder of the guest becomes a tar archive. Default: it is only listed.
         dir: Option<PathBuf>,
-        /// The point, by its number in `point list`. Default: the newest. Example: --point 41
-        #[arg(long, value_name = "POINT")]
-        point: Option<u64>,
+        #[command(flatten)]
+        point: Chosen,
         /// The file system that PATH begins at. Default: the guest's root. Example: --file-system /dev/sdb1
         #[arg(long, value_name = "DEVICE")]
         file_system: Option<String>,
@@ -105,12 +104,14 @@ async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Ses
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
-        Verb::List { vm } => session.read::<Vec<PointStatus>>(&route(&["vms", &vm.to_string(), "points"])).await,
+        Verb::List(listing) => rewind::list(listing, session).await,
+        Verb::Create(creation) => rewind::create(creation, session).await,
         Verb::Export { vm, branch: Some(branch), timeout, dir, .. } => {
             export_branch(&vm, BranchExport { branch, dir: folder(&dir)?, wait_seconds: timeout }, session).await
         }
         Verb::Export { vm, point, timeout, dir, .. } => {
             let path = route(&["vms", &vm.to_string(), "points", "export"]);
+            let point = point.number(&vm, session).await?;
             let request = PointExport { point, dir: folder(&dir)?, wait_seconds: timeout };
             let answer = session.ask_to_end(Method::POST, &path, Some(&request), timeout, "exporting").await?;
             session.report(&answer, |PointExported { point, node, files, .. }| {
@@ -132,6 +133,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             })
         }
         Verb::Files { vm, path, dir, point, file_system } => {
+            let point = point.number(&vm, session).await?;
             let request = PointFiles { path, point, file_system, dir: dir.as_deref().map(folder).transpose()? };
             let path = route(&["vms", &vm.to_string(), "points", "files"]);
             let answer =

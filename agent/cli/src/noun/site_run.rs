@@ -101,7 +101,7 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
 }
 
 /// Exits with 1 unless the run succeeds.
-async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
     let ended = follow(begun, session).await?;
     let of_vms = ended.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
     let faults = match (ended.state, &ended.fault) {

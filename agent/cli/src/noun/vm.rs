@@ -7,6 +7,7 @@ use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::vm_brief;
+use super::{rewind, vm_restore};
 use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
 use crate::moment;
 use crate::peer_name::PeerName;
@@ -31,6 +32,9 @@ pub(crate) enum Verb {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
+    /// Gives a VM an older state in its own images: it is shut down, gets the differences, and starts. Its present state
+    /// stays as a point for a week, which undoes this. Run it at the site that runs the VM.
+    Restore(vm_restore::Restoring),
     /// Starts a VM on the node that has it. Only a failover starts a replica.
     Start {
         /// The VM's name, its UUID, or the first 8 digits of that.
@@ -193,7 +197,8 @@ fn at(vm: &VmSelector, verb: &[&str]) -> String {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
-        Verb::Show { vm } => session.read::<VmDetail>(&at(&vm, &[])).await,
+        Verb::Show { vm } => rewind::show(&vm, session).await,
+        Verb::Restore(asked) => vm_restore::restore(asked, session).await,
         Verb::Start { vm } => power(session, &at(&vm, &["start"]), "starting").await,
         Verb::Stop { vm: Some(vm), .. } => power(session, &at(&vm, &["stop"]), "waiting for the guest").await,
         Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,

@@ -17,6 +17,8 @@ use super::import::Import;
 use super::layout::{Layout, MANIFEST};
 use super::leftover;
 use super::manifest::Manifest;
+use super::trail::copying::is_log;
+use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::{self, fault};
 use crate::image::{Ranges, tree};
 
@@ -135,6 +137,8 @@ impl Import {
     /// The part of a listed file from `offset` on that is still to be asked for: where it begins, and how long it is.
     /// `None` at its end.
     pub(super) fn next_part(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
+        // The header of a log is mostly a hole, which costs nothing at the end of a piece.
+        let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
         let part = self.alike.get(name).map_or(Some(offset..size), |parts| parts.next(offset))?;
         (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
     }

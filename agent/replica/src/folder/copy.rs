@@ -20,6 +20,7 @@ use super::chain;
 use super::layout::MANIFEST;
 use super::pins::Pin;
 use super::store::ReplicaStore;
+use super::trail::copying;
 use crate::image::durable::fault;
 use crate::image::holes;
 
@@ -66,6 +67,7 @@ impl ReplicaStore {
             let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
             files.push((name, meta.len()));
         }
+        files.extend(self.trail().files());
         let damaged = self.manifest().points.iter().filter(|point| self.is_damaged(point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };
         Ok(CopySource { pin, manifest, listing, open: None })
@@ -129,7 +131,7 @@ impl CopySource {
 
     /// `length` bytes of a listed file from `offset` on, without the zeroes that they end in.
     pub fn read(&mut self, file: &str, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
-        let size = self.size(file)?;
+        let size = if copying::is_log(file) { u64::MAX } else { self.size(file)? };
         let end = offset.checked_add(u64::from(length)).filter(|end| *end <= size);
         if end.is_none() || length as usize > EXTENT_MAX {
             let text = format!("{offset} (+{length})");
@@ -141,6 +143,10 @@ impl CopySource {
             return Ok(piece);
         }
         let path = self.pin.shared().layout.path(file);
+        if copying::is_log(file) || copying::is_records(file) {
+            copying::read(&path, offset, &mut piece);
+            return Ok(without_last_zeroes(piece));
+        }
         if self.open.as_ref().is_none_or(|(name, _)| name != file) {
             let opened = File::open(&path).map_err(|error| fault("open", &path, &error))?;
             self.open = Some((file.to_owned(), opened));
@@ -149,8 +155,11 @@ impl CopySource {
             return Err(fault("open", &path, &io::Error::other("the file is not open")));
         };
         open.read_exact_at(&mut piece, offset).map_err(|error| fault("read", &path, &error))?;
-        let used = piece.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        piece.truncate(used);
-        Ok(piece)
+        Ok(without_last_zeroes(piece))
     }
+}
+
+fn without_last_zeroes(mut piece: Vec<u8>) -> Vec<u8> {
+    piece.truncate(piece.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+    piece
 }

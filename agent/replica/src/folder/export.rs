@@ -15,7 +15,7 @@ use landfall_proto::{Code, Refusal};
 use super::chain::PointDisk;
 use super::layout::Layout;
 use super::manifest::{DiskEntry, PointEntry};
-use super::pins::Pin;
+use super::pins::{Pin, Shared};
 use super::read_back::{self, Wrong, sound_leaves};
 use crate::image::durable::{self, fault};
 use crate::image::pieces::Piece;
@@ -61,6 +61,10 @@ impl PinnedPoint {
     /// Its identity.
     pub fn tip(&self) -> Tip {
         self.entry.tip()
+    }
+
+    pub(super) fn shared(&self) -> &Shared {
+        self.pin.shared()
     }
 
     pub(super) fn layout(&self) -> &Layout {

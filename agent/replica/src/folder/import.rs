@@ -35,6 +35,7 @@ use super::leftover;
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry};
 use super::pins::FolderLock;
 use super::proofs::{Damage, Proofs};
+use super::trail::copying::{CopiedLogs, is_records};
 use crate::image::durable::{self, fault};
 use crate::image::tree;
 
@@ -62,7 +63,7 @@ pub struct Import {
     /// Points that the other node knows to be damaged.
     damaged: Vec<u64>,
     /// The next piece to ask for: file and offset.
-    next: (usize, u64),
+    pub(super) next: (usize, u64),
     asked: VecDeque<(usize, CopyStep)>,
     open: Option<(usize, File)>,
     received: u64,
@@ -71,6 +72,7 @@ pub struct Import {
     /// The files of this pass of which only parts are asked for.
     pub(super) alike: BTreeMap<String, Parts>,
     checked: Checked,
+    pub(super) logs: CopiedLogs,
 }
 
 impl Import {
@@ -95,6 +97,7 @@ impl Import {
             kept: BTreeSet::new(),
             alike: BTreeMap::new(),
             checked: Checked::default(),
+            logs: CopiedLogs::default(),
         })
     }
 
@@ -145,7 +148,7 @@ impl Import {
                 kept.insert(file.0.clone());
             } else {
                 durable::remove(&self.layout.path(&file.0))?;
-                lost = true;
+                lost |= !is_records(&file.0);
             }
         }
         if lost {
@@ -212,7 +215,7 @@ impl Import {
     }
 
     /// Refuses a pass that is not through.
-    fn complete(&mut self) -> Result<(), Refusal> {
+    pub(super) fn complete(&mut self) -> Result<(), Refusal> {
         self.close()?;
         self.sync_alike()?;
         if !self.asked.is_empty() || self.next.0 < self.files.len() {

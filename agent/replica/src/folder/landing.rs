@@ -2,7 +2,7 @@
 //!
 //! The order is: the log gets the name that says "being applied"; each changed disk gets its overlay (or first base),
 //! complete before it has its name, several disks at once; the folder is synced; the manifest lists the point; the
-//! index is brought up to it; the log is removed; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
+//! index is brought up to it; the trail gets the log, which loses its name; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
 //! through the same steps again: each finds out by itself whether it was done. If nobody needs the point before, its
 //! bases are overwritten instead (`rewrite.rs`).
 
@@ -76,7 +76,9 @@ impl ReplicaStore {
             None => self.digest_of(&set, APPLYING, ChangeSetReader::open_sealed)?,
         };
         let before = self.manifest.points.iter().rfind(|point| point.sequence < set.tip.sequence).cloned();
+        let mut follows = set.base;
         if self.manifest.newest().is_none_or(|point| point.sequence < set.tip.sequence) {
+            follows = before.as_ref().map(PointEntry::tip).filter(|_| self.is_all_in_log(&set));
             self.follow_names(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
             self.begin_rewrite(&set, &digest)?;
             self.list_point(&set, &digest)?;
@@ -85,6 +87,7 @@ impl ReplicaStore {
         for disk in 0..set.disks.len() {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
+        self.record_tick(&set, follows, digest.counts.bytes);
         let layout = self.layout().clone();
         durable::remove(&layout.path(APPLYING))?;
         durable::sync_folder(layout.folder())?;

@@ -110,6 +110,11 @@ impl PointEntry {
         self.disks.iter().find(|disk| disk.target == *target)
     }
 
+    /// Its disks with their roots, as a change set lists them.
+    pub fn specs(&self) -> Vec<(DiskSpec, Root)> {
+        self.disks.iter().map(|disk| (DiskSpec { target: disk.target.clone(), bytes: disk.bytes }, disk.root)).collect()
+    }
+
     /// The point as it is listed; which nodes have it is for the caller to say.
     pub fn point(&self) -> Point {
         Point {

@@ -16,6 +16,7 @@
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)
 //!   branch-<id>/                    what was a run, and stays (`branch`)
 //!   old-images                      what is known of the images that the VM had here before it left (`old_images`)
+//!   <point>.ticks, <point>.logs/    the change sets that have followed a point (`trail`)
 //!   staged.log                      a change set that is being staged or is staged
 //!   applying.log                    one that is being applied
 //!   rewriting                       says that it is applied to the bases themselves
@@ -36,6 +37,7 @@ pub mod base;
 pub mod branch;
 mod branch_disks;
 pub mod chain;
+pub mod changes;
 mod check;
 pub mod closing;
 pub mod copy;
@@ -65,6 +67,7 @@ pub mod run;
 pub mod stage;
 pub mod store;
 pub mod sweep;
+pub mod trail;
 mod untouched;
 mod verify;
 

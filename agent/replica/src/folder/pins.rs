@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_proto::level::Level;
 use landfall_proto::planted::{self, Bug};
@@ -60,6 +61,11 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
         false
     }
 
+    /// For how long the logs of change sets are kept. `None` if that is not known: a trail then goes on, and none begins.
+    fn rewind(&self) -> Option<Duration> {
+        None
+    }
+
     /// The level that every program speaks which may come to read the files.
     fn level(&self) -> Level {
         Level::OWN
@@ -96,6 +102,10 @@ struct Held {
     pins: BTreeMap<u64, u32>,
     /// How many branches are based on each point.
     bases: BTreeMap<u64, u32>,
+    /// The points that the legs of the trail begin with.
+    trail_bases: Vec<u64>,
+    /// Whether a tick is being made.
+    is_replaying: bool,
     /// How many readers want nothing new to come.
     freezes: u32,
     /// How often that was ended over their heads: an earlier wish counts no more.
@@ -140,7 +150,24 @@ impl Shared {
 
     /// Whether a point stays beside those that retention keeps.
     pub(super) fn is_retained(&self, sequence: u64) -> bool {
-        self.is_base(sequence) || self.wants.retains(sequence)
+        let begins_leg = self.held().trail_bases.contains(&sequence);
+        begins_leg || self.is_base(sequence) || self.wants.retains(sequence)
+    }
+
+    pub(super) fn rewind(&self) -> Option<Duration> {
+        self.wants.rewind()
+    }
+
+    pub(super) fn has_trail(&self) -> bool {
+        !self.held().trail_bases.is_empty()
+    }
+
+    pub(super) fn set_trail_bases(&self, bases: Vec<u64>) {
+        self.held().trail_bases = bases;
+    }
+
+    pub(super) fn is_replaying(&self) -> bool {
+        self.held().is_replaying
     }
 
     /// Whether a branch is based on a point.
@@ -236,5 +263,25 @@ impl Drop for Retained {
         let mut held = self.0.held();
         held.bases.entry(self.1).and_modify(|count| *count -= 1);
         held.bases.retain(|_, count| *count > 0);
+    }
+}
+
+/// Keeps the files of a tick that is being made from being taken for leftovers, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Replaying(Arc<Shared>);
+
+impl Replaying {
+    pub(super) fn new(shared: &Arc<Shared>) -> Result<Self, Refusal> {
+        if std::mem::replace(&mut shared.held().is_replaying, true) {
+            return Err(Refusal::new(Class::Refused, "point_in_use", "another tick of the replica is being made")
+                .remedy("repeat the command"));
+        }
+        Ok(Self(Arc::clone(shared)))
+    }
+}
+
+impl Drop for Replaying {
+    fn drop(&mut self) {
+        self.0.held().is_replaying = false;
     }
 }

@@ -8,18 +8,23 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::model::PointName;
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::chain;
 use super::layout::{LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name};
 use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
 use super::store::{ReplicaStore, list};
+use super::trail::TICK;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
 impl ReplicaStore {
     /// De-lists what is too many, completes merges that were begun, and removes files that nothing refers to.
     pub(super) fn retain(&mut self) -> Result<(), Refusal> {
+        if self.shared.has_trail() {
+            self.reconcile_trail();
+        }
         let before = self.manifest.points.clone();
         self.unlist_heads();
         if self.manifest.points != before
@@ -29,16 +34,11 @@ impl ReplicaStore {
             return Err(refusal);
         }
         // The others give way to retained points, so that chains get no deeper.
-        let retained = self.manifest.points.iter().filter(|point| self.shared.is_retained(point.sequence)).count();
+        let retained = self.of_chain().filter(|(_, point)| self.shared.is_retained(point.sequence)).count();
         let room = usize::from(RECOVERY_POINTS_MAX).saturating_sub(retained);
         let keep = usize::from(self.manifest.recovery_points).min(room) + 1;
         while let Some(at) = self.next_to_go(keep) {
-            let before = self.manifest.points.clone();
-            self.manifest.points.remove(at);
-            if let Err(refusal) = self.save() {
-                self.manifest.points = before;
-                return Err(refusal);
-            }
+            self.change_points(|points| drop(points.remove(at)))?;
         }
         self.reconcile_oldest()?;
         self.fold()?;
@@ -71,20 +71,20 @@ impl ReplicaStore {
             return refused("a change set is being applied to these points".to_owned(), remedy);
         }
         self.check_untouched()?;
-        let before = self.manifest.points.clone();
-        self.manifest.points.retain(|point| !is_named(point));
-        if let Err(refusal) = self.save() {
-            self.manifest.points = before;
-            return Err(refusal);
-        }
+        self.change_points(|points| points.retain(|point| !is_named(point)))?;
         self.retain()
+    }
+
+    /// The listed points with their places, without those that were made of ticks: these displace none.
+    fn of_chain(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
+        let asides: Vec<u64> = self.asides().collect();
+        self.manifest.points.iter().enumerate().filter(move |(_, point)| !asides.contains(&point.sequence))
     }
 
     /// The place of the oldest point, if more than `keep` are listed and nobody reads it. Retained points do not count:
     /// what goes above one of them is folded into the next point.
     fn next_to_go(&self, keep: usize) -> Option<usize> {
-        let points = self.manifest.points.iter().enumerate();
-        let counted: Vec<_> = points.filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
+        let counted: Vec<_> = self.of_chain().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
         let (at, oldest) = counted.first().filter(|_| counted.len() > keep)?;
         (!self.shared.is_pinned(oldest.sequence)).then_some(*at)
     }
@@ -115,6 +115,9 @@ impl ReplicaStore {
             loop {
                 let names = chain::chain(layout, &disk.file)?;
                 let [.., overlay, base] = names.as_slice() else { break };
+                if self.is_fork(base, overlay)? && !planted::is(Bug::ForkMerged) {
+                    break;
+                }
                 let merged = chain::merge(layout, base, overlay)?;
                 let _names = self.shared.renaming();
                 durable::rename(&merged, &layout.path(overlay))?;
@@ -122,6 +125,20 @@ impl ReplicaStore {
             }
         }
         Ok(())
+    }
+
+    /// Whether a listed point shows `base` without `overlay`. That is so if one of the two sides was made of a tick.
+    fn is_fork(&self, base: &String, overlay: &String) -> Result<bool, Refusal> {
+        if !list(self.layout())?.iter().any(|name| name.contains(TICK)) {
+            return Ok(false);
+        }
+        for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
+            let names = chain::chain(self.layout(), &disk.file)?;
+            if names.contains(base) && !names.contains(overlay) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
@@ -147,7 +164,8 @@ impl ReplicaStore {
         let large = self.manifest.newest().into_iter().flat_map(|point| &point.disks);
         wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_name(&disk.target)));
         let layout = self.layout();
-        for name in list(layout)?.iter().filter(|name| is_ours(name) && !wanted.contains(*name)) {
+        let is_wanted = |name: &String| wanted.contains(name) || (name.contains(TICK) && self.shared.is_replaying());
+        for name in list(layout)?.iter().filter(|name| is_ours(name) && !is_wanted(name)) {
             match disk_of_leaves(name).map(|disk| spare_name(&disk)).filter(|spare| wanted.contains(spare)) {
                 Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
                 None => durable::remove(&layout.path(name))?,

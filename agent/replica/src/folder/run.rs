@@ -272,9 +272,11 @@ impl ReplicaStore {
         let is_tested = |point: &u64| {
             self.runs.values().any(|held| held.test && held.pin.as_ref().is_some_and(|pin| pin.keeps(*point)))
         };
-        let tested: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
+        let mut needed: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
+        // The trail stays, so the numbers of its ticks must not be used again.
+        needed.extend(self.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
         let stays = |point: &PointEntry| {
-            point.sequence == sequence || shared.is_retained(point.sequence) || tested.contains(&point.sequence)
+            point.sequence == sequence || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
         };
         if self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some() {
             return Ok(());

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use landfall_proto::id::{DiskTarget, Epoch, Fingerprint, SenderEpoch, VmId};
+use landfall_proto::id::{DiskTarget, Epoch, Fingerprint, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Staged, Tip};
 use landfall_proto::model::DiskSpec;
@@ -74,6 +74,8 @@ pub struct ReplicaStore {
     pub(super) applying: Option<ChangeSet>,
     /// The digest of what is staged whole, if this process has staged it.
     pub(super) digest: Option<Digest>,
+    /// When the change set under way began to arrive.
+    pub(super) dated: Option<(Tip, UnixMillis)>,
     /// Whether the listed point's bases may be overwritten in part.
     pub(super) rewriting: bool,
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
@@ -121,6 +123,7 @@ impl ReplicaStore {
             staging: None,
             applying: None,
             digest: None,
+            dated: None,
             rewriting: false,
             filling: BTreeMap::new(),
             moved: BTreeMap::new(),
@@ -156,6 +159,7 @@ impl ReplicaStore {
         // Before anything is de-listed: a run may need what is too old for everything else.
         self.runs = run::find(&self.shared)?;
         self.branches = branch::find(&self.shared)?;
+        self.reconcile_trail();
         self.recover_rewrite()?;
         // Before anything is built upon what somebody may have changed meanwhile.
         if let Err(refusal) = self.check_untouched() {
@@ -207,6 +211,13 @@ impl ReplicaStore {
 
     pub(super) fn save(&self) -> Result<(), Refusal> {
         self.manifest.save(&self.layout().path(MANIFEST))
+    }
+
+    /// Changes which points are listed, durably or not at all.
+    pub(super) fn change_points(&mut self, change: impl FnOnce(&mut Vec<PointEntry>)) -> Result<(), Refusal> {
+        let before = self.manifest.points.clone();
+        change(&mut self.manifest.points);
+        self.save().inspect_err(|_| self.manifest.points = before)
     }
 
     /// What the folder lists.

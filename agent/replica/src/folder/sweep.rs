@@ -15,6 +15,7 @@ use super::chain::{self, OwnClusters, PointDisk};
 use super::layout::{LOCK, Layout, SWEEP};
 use super::manifest::{DiskEntry, PointEntry};
 use super::store::ReplicaStore;
+use super::trail::LogCursor;
 use super::verify::range_of;
 use crate::image::durable;
 use crate::image::index::HashIndex;
@@ -39,6 +40,9 @@ struct Cursor {
     /// Disks are read in the order of their names.
     disk: DiskTarget,
     leaf: u64,
+    /// The trail is read after the disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    logs: Option<LogCursor>,
 }
 
 /// What a slice gave.
@@ -73,10 +77,16 @@ impl ReplicaStore {
         self.check_whole()?;
         let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
         let Some(first) = targets().min() else { return Ok(Slice::default()) };
-        let Cursor { began, disk, leaf } =
-            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0 });
+        let Cursor { began, disk, leaf, logs } =
+            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0, logs: None });
         // A clock may have been set back.
         let began = began.min(now);
+        if let Some(from) = logs {
+            let mut left = budget;
+            let logs = self.trail().read_back(from, began, &mut left)?;
+            self.sweep_on(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
+            return Ok(Slice { bytes: budget - left, mismatch: None });
+        }
         let shown: Vec<_> = self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
         let leaves = shown.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
         let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES)));
@@ -89,16 +99,22 @@ impl ReplicaStore {
             }
         }
         let next = match range.end < leaves {
-            true => Some((disk, range.end)),
+            true => Some((disk.clone(), range.end)),
             false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
         };
-        self.sweep = match next {
-            Some((disk, leaf)) => Sweep { since: self.sweep.since, cursor: Some(Cursor { began, disk, leaf }) },
-            None => Sweep { since: began, cursor: None },
+        let cursor = match next {
+            Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
+            None => self.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
         };
+        self.sweep_on(began, cursor).map(|()| slice)
+    }
+
+    /// Without a `cursor`, the reading that `began` has ended.
+    fn sweep_on(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
+        self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
         // A power cut may lose it: then more is read again.
         let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
-        durable::replace_lightly(&self.layout().path(SWEEP), &bytes).map(|()| slice)
+        durable::replace_lightly(&self.layout().path(SWEEP), &bytes)
     }
 
     /// Whether there is nothing to learn of a point: it is damaged, or was read whole since `began`.

@@ -76,7 +76,7 @@ impl Primary {
         }
     }
 
-    fn index(&self, name: &str, data: &[u8]) -> (HashIndex, Root) {
+    pub(crate) fn index(&self, name: &str, data: &[u8]) -> (HashIndex, Root) {
         let path = self.scratch.join(name);
         let writer = IndexWriter::create(&path, data.len() as u64, BLOCK_BYTES).unwrap();
         let disk = MemoryDisk(data.to_vec());

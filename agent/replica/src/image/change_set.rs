@@ -27,7 +27,7 @@ use spare::Spare;
 mod spare;
 
 /// Where the records begin; the description of 256 disks fits before it.
-pub(super) const HEADER_BYTES: u64 = 128 * 1024;
+pub(crate) const HEADER_BYTES: u64 = 128 * 1024;
 pub(super) const HEAD_BYTES: usize = 64;
 const MAGIC: [u8; 8] = *b"LFCHANGE";
 const VERSION: u32 = 1;

@@ -37,6 +37,7 @@ pub(crate) mod pieces;
 pub mod qcow2;
 pub mod qemu;
 pub(crate) mod regions;
+pub mod restore;
 pub mod scan;
 pub mod skip;
 pub mod source;

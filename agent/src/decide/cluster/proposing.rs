@@ -63,10 +63,13 @@ pub fn speaker(command: &Command) -> Speaker {
             | SiteChange::End(_)
             | SiteChange::Steps(..) => Speaker::Owner,
             SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => Speaker::Sender(vm),
-            SiteChange::Arrived { vm, .. } | SiteChange::ExcludedAgain(_, vm, ..) | SiteChange::Bar(_, _, vm, ..) => {
-                Speaker::Receiver(vm)
-            }
-            SiteChange::Dated(_, member, _) | SiteChange::Barred(_, member, ..) => Speaker::Itself(member),
+            SiteChange::Arrived { vm, .. }
+            | SiteChange::Label(_, vm, _)
+            | SiteChange::ExcludedAgain(_, vm, ..)
+            | SiteChange::Bar(_, _, vm, ..) => Speaker::Receiver(vm),
+            SiteChange::Dated(_, member, _)
+            | SiteChange::Restored(_, member, ..)
+            | SiteChange::Barred(_, member, ..) => Speaker::Itself(member),
             _ => Speaker::Anyone,
         },
         Command::Probe
@@ -160,7 +163,7 @@ mod tests {
         Site.Dated itself    Site.History any     Site.GoBack owner
         Site.BeginPart any   Site.Gone any        Site.Transient sender  Site.Unexempt any  Site.Provenances any
         Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
-        Site.AddRule any     Site.GuestNetworks any
+        Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
     ";
 
     /// The messages of a file of golden bytes.

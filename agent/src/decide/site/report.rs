@@ -121,7 +121,8 @@ impl Report<'_> {
                 format!("{from} is assumed lost. Copies of its VMs start at {to}, on a network of their own.")
             }
             Goal::Failover => format!("{from} was lost. Its VMs started at {to} from their replicas."),
-            Goal::Move | Goal::Failback => format!("The VMs moved from {from} to {to} without loss."),
+            Goal::Restore => format!("A VM at {to} was to get an older state from its replica at {from}."),
+            _ => format!("The VMs moved from {from} to {to} without loss."),
         };
         let against = |took: u64| match self.target_seconds {
             target if self.run.state != RunState::Succeeded => {

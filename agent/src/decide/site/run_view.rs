@@ -1,5 +1,6 @@
 //! A site run as everybody is shown it: the command line, the page and the report use these words.
 
+use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun, StepOutcome};
@@ -28,12 +29,7 @@ pub fn vms(count: usize) -> String {
 
 /// A goal as a noun.
 pub fn noun(goal: Goal) -> &'static str {
-    match goal {
-        Goal::Failover => "failover",
-        Goal::Move => "move",
-        Goal::Failback => "failback",
-        Goal::Drill => "drill",
-    }
+    goal.word()
 }
 
 fn seconds(from: UnixMillis, to: UnixMillis) -> u64 {
@@ -60,7 +56,8 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
     let here = state.cap().unwrap_or(&run.peer).clone();
     let (from, to) = if run.arrives { (run.peer.clone(), here) } else { (here, run.peer.clone()) };
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
-    let unprotected = state.site.unprotected.get(&run.peer).filter(|_| !run.goal.has_two_halves());
+    let unprotected =
+        state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
     let mut status = RunStatus {
         id,
         goal: run.goal,
@@ -91,7 +88,10 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         status.fault =
             Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
     }
-    status.summary = summary(run, &status);
+    status.summary = match run.vms.first().filter(|_| run.goal == Goal::Restore) {
+        Some(row) => summary_of_restore(run, row, status.state),
+        None => summary(run, &status),
+    };
     status
 }
 
@@ -129,6 +129,8 @@ fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
         (RunResult::Booted, Some((_, proof))) => format!("ready after {} ({proof})", exact(ready.unwrap_or_default())),
         (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
         (RunResult::Pending, _) => match progress.step {
+            RunStep::Stopped if run.goal == Goal::Restore => format!("off; the differences are fetched{percent}"),
+            RunStep::Released if run.goal == Goal::Restore => format!("its images are written{percent}"),
             RunStep::Protecting => format!("being protected{percent}"),
             RunStep::Writing | RunStep::Prepared if progress.percent.is_some() => {
                 format!("its images are written{percent}")
@@ -177,6 +179,21 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         notes: progress.note.iter().cloned().collect(),
         obstacle: progress.obstacle.as_ref().map(|(obstacle, _)| obstacle.clone().into()),
         fault: progress.fault.clone().map(Into::into),
+    }
+}
+
+fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state: RunState) -> String {
+    let number = progress.point.map_or(0, |point| point.sequence);
+    let (point, peer) = (format!("point {number} of {}", Utc(progress.taken_at.unwrap_or_default())), &run.peer);
+    match state {
+        RunState::Planned => format!("{name} would go back to {point}. Its present state stays at {peer} for a week."),
+        RunState::Running => format!("{name} is being restored to {point}."),
+        RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
+        // The note names the point that undoes it, from just before the first write.
+        _ if progress.note.is_some() => {
+            format!("The restore of {name} to {point} has written to its images, and then failed.")
+        }
+        _ => format!("{name} is not restored: its images are as they were."),
     }
 }
 

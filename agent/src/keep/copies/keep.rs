@@ -145,16 +145,21 @@ impl Kept<'_> {
         let state = self.node.state();
         let replica = self.held(&state)?;
         let points = replica.recovery_points;
-        if let PassRequest::Extent(extent) = &request {
-            self.replicas.check_reserve(replica, extent::data_length(extent))?;
-        }
+        let (replicas, replica) = (self.replicas.clone(), replica.clone());
         let disks_at_once = state.resolved_settings().apply_disk_limit;
         let epochs = self.epochs();
         let mut guard = self.locked(store).await?;
         let (guard, answer) = blocking(move || {
             let answer = match request {
                 PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| None),
-                PassRequest::Extent(extent) => guard.append(&epochs, &extent).map(|()| None),
+                PassRequest::Dated(_, tip, at) => {
+                    guard.date(tip, at);
+                    Ok(None)
+                }
+                PassRequest::Extent(extent) => {
+                    replicas.check_reserve(&replica, extent::data_length(&extent))?;
+                    guard.append(&epochs, &extent).map(|()| None)
+                }
                 PassRequest::End { extents } => {
                     guard.finish(&epochs, extents).map(|staged| Some(PassAnswer::Staged(staged.tip)))
                 }
@@ -163,6 +168,7 @@ impl Kept<'_> {
                     let applied = guard.check_session(&epochs).and_then(|()| guard.apply(tip));
                     applied.and_then(|()| guard.set_recovery_points(points)).map(|()| Some(PassAnswer::Applied(tip)))
                 }
+                _ => Err(Refusal::invalid("request", "unknown", "upgrade this node")),
             };
             Ok((guard, answer))
         })

@@ -11,6 +11,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
@@ -79,6 +80,7 @@ impl Passing {
             let opened = async {
                 let mut link = self.open(member, store, asked + COPY_PATIENCE).await?;
                 link.send(&PassRequest::Begin(set.clone())).await?;
+                self.pass_date(&mut link, store, set.tip).await?;
                 link.follows = true;
                 Ok(link)
             };
@@ -197,8 +199,15 @@ impl Passing {
             link.send(&PassRequest::End { extents: log.extents }).await?;
             link.staged(tip, Instant::now() + COPY_PATIENCE + own).await?;
         }
+        self.pass_date(&mut link, store, tip).await?;
         self.links.insert(member, link);
         Ok(())
+    }
+
+    /// Tells another node when `tip` began to arrive here, if the site keeps trails.
+    async fn pass_date(&self, link: &mut Link, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
+        let Some(at) = self.node.state().rewind_span().and(store.date_of(tip)) else { return Ok(()) };
+        link.send(&PassRequest::Dated(Form, tip, at)).await
     }
 
     /// Opens a stream and reads the other node's state. Refuses a node whose state does not match this one's.

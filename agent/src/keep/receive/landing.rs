@@ -101,6 +101,9 @@ impl Receiver {
                 self.check(admitted, true)?;
                 let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
                 let set = ChangeSet { stays, ..set };
+                // One that is resumed keeps its first date.
+                let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
+                store.date(set.tip, at);
                 match store.begin(epochs, &set)? {
                     Begun::Staging(0) => passing.begin(&store, &set),
                     Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),

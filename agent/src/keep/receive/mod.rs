@@ -4,6 +4,7 @@
 //! that the authorization table allows; each change set is checked against both again before it is acknowledged.
 
 mod barred;
+mod fetch;
 mod landing;
 mod refusing;
 mod working;
@@ -151,6 +152,9 @@ impl Receiver {
                 };
                 frame::send(&mut send, &welcome, most).await?;
                 self.take(admitted, &working, send, receive).await
+            }
+            (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
+                Box::pin(self.serve_fetch((cap, member.key), *hello, send)).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
                 let asked = transfer::CopyOrder { to: member.id, vm, epoch };

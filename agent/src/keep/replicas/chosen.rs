@@ -16,9 +16,16 @@ use crate::keep::replicas::Replicas;
 /// How long a choice lasts after it was made or its point was read back: enough for a commit across an election.
 const CHOSEN_FOR: Duration = Duration::from_secs(20);
 
-/// By replica: the chosen point, and until when it stays.
+/// How long a point stays that was asked for by a time, or for a restore: a person looks at it, and then uses it.
+const HELD_FOR: Duration = Duration::from_secs(15 * 60);
+/// How many of those stay for each replica.
+const HELD_MAX: usize = 4;
+
+type ByReplica<T> = Arc<Mutex<BTreeMap<VmId, T>>>;
+
+/// By replica: the chosen point, and the held ones; each with the time until which it stays.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Chosen(Arc<Mutex<BTreeMap<VmId, (u64, Instant)>>>);
+pub(crate) struct Chosen(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
 
 impl Chosen {
     fn choose(&self, vm: VmId, sequence: u64, now: Instant) {
@@ -30,6 +37,21 @@ impl Chosen {
         if let Some((_, until)) = self.0.lock().get_mut(&vm).filter(|(chosen, _)| *chosen == sequence) {
             *until = now + CHOSEN_FOR;
         }
+        let mut all = self.1.lock();
+        let held = all.get_mut(&vm).into_iter().flatten().filter(|(point, _)| *point == sequence);
+        held.for_each(|(_, until)| *until = now + HELD_FOR);
+    }
+
+    pub(super) fn hold(&self, vm: VmId, sequence: u64, now: Instant) {
+        let mut all = self.1.lock();
+        let held = all.entry(vm).or_default();
+        held.retain(|(point, _)| *point != sequence);
+        held.drain(..held.len().saturating_sub(HELD_MAX - 1));
+        held.push((sequence, now + HELD_FOR));
+    }
+
+    pub(super) fn holds(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
+        self.1.lock().get(&vm).into_iter().flatten().any(|(point, until)| *point == sequence && now < *until)
     }
 
     pub(super) fn keeps(&self, vm: VmId, sequence: u64, now: Instant) -> bool {

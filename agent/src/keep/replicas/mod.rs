@@ -16,9 +16,11 @@ pub(crate) mod shares;
 mod chosen;
 mod history;
 mod registration;
+mod replaying;
 mod scrubbing;
 mod sightings;
 mod staging;
+mod trails;
 pub(crate) mod unsent;
 mod wanted;
 
@@ -85,6 +87,7 @@ pub struct Replicas {
     former: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
     pub(crate) sightings: sightings::Sightings,
     spacing: Spacing,
+    replays: replaying::Replays,
     shares: shares::Shares,
     pub(crate) chosen: chosen::Chosen,
     pub(crate) proving: Proving,
@@ -123,6 +126,7 @@ impl Replicas {
             former: Arc::default(),
             sightings: sightings::Sightings::default(),
             spacing: Spacing::default(),
+            replays: Arc::default(),
             shares: shares::Shares::default(),
             chosen: chosen::Chosen::default(),
             proving: Proving::default(),
@@ -223,6 +227,7 @@ impl Replicas {
         self.former.lock().remove(&vm);
         self.sightings.forget(vm);
         self.spacing.forget(vm);
+        self.replays.lock().remove(&vm);
         self.shares.forget(vm);
     }
 

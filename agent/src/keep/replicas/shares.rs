@@ -95,6 +95,9 @@ impl Meter {
     fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
         if bytes > self.left {
             self.reserve(self.staged);
+            if let Some(replica) = self.replicas.node.state().replicas.get(&self.vm) {
+                self.replicas.give_way(replica, |_| bytes);
+            }
             let step = match self.replicas.room(self.vm, None) {
                 None => STEP_MOST,
                 Some(room) if room.bytes >= bytes => (room.bytes / STEP_PART).min(STEP_MOST),
@@ -132,6 +135,9 @@ impl Replicas {
     /// Refuses a session while the changes that were refused last still do not fit.
     pub(crate) fn check_share(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(lack) = self.shares.waiting.lock().get(&vm).cloned() else { return Ok(()) };
+        if let Some(replica) = self.node.state().replicas.get(&vm) {
+            self.give_way(replica, |_| lack.needed);
+        }
         let is_fresh = self.node.outside.clock.now().since(lack.since) < REFUSED_FOR;
         let Some(room) = self.room(vm, Some(lack.needed)).filter(|room| is_fresh && room.bytes < lack.needed) else {
             self.shares.forget(vm);
@@ -165,6 +171,31 @@ impl Replicas {
         limits.chain(self.before_reserve(&state, replica)).min_by_key(|room| room.bytes)
     }
 
+    /// Shortens trails by what `replica` lacks of the room that is `wanted` below each of its limits.
+    pub(super) fn give_way(&self, replica: &Replica, wanted: impl Fn(&Limit) -> u64) {
+        let state = self.node.state();
+        let Some(folder) = state.rewind_span().and_then(|_| self.folder(&replica.storage, replica.vm.id).ok()) else {
+            return;
+        };
+        let yield_to = |limit: Limit, room: u64, overdrawn: u64| {
+            if let lack @ 1.. = wanted(&limit).saturating_sub(room) {
+                self.shorten_trails(replica, &limit, lack.saturating_add(overdrawn));
+            }
+        };
+        if let Some(Room { bytes, taken, limit: Limit::Quota(quota), .. }) = self.within_quota(&state, replica) {
+            yield_to(Limit::Quota(quota), bytes, taken.saturating_sub(quota));
+        }
+        if let Some(room) = self.beside_others(&state, replica, None) {
+            yield_to(room.limit, room.bytes, 0);
+        }
+        if let Some((free, size)) = folder.parent().and_then(space) {
+            // Without a reserve, a session takes a whole step unseen.
+            let room = self.before_reserve(&state, replica).map_or(free.saturating_sub(STEP_MOST), |room| room.bytes);
+            let kept = reserve::of(state.settings_values(), size);
+            yield_to(Limit::Reserve(kept), room, kept.saturating_sub(free));
+        }
+    }
+
     /// The room that leaves the reserve for failovers.
     fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
         let folder = self.folder(&replica.storage, replica.vm.id).ok()?;
@@ -179,10 +210,12 @@ impl Replicas {
 
     /// Refuses `bytes` more for a second copy of `replica` if they would take of the reserve.
     pub(crate) fn check_reserve(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
-        match self.before_reserve(&self.node.state(), replica).filter(|room| room.bytes < bytes) {
-            Some(room) => Err(self.no_room(replica.vm.id, &room)),
-            None => Ok(()),
+        let lack = || self.before_reserve(&self.node.state(), replica).filter(|room| room.bytes < bytes);
+        if lack().is_none() {
+            return Ok(());
         }
+        self.give_way(replica, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
+        lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, &room)))
     }
 
     /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.

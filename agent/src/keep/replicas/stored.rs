@@ -21,6 +21,7 @@ use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable;
 use landfall_vm::config::StorageConfig;
 
@@ -95,7 +96,7 @@ fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
 pub(super) fn size_of(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => size_of(&entry.path()),
+        Ok(found) if found.is_dir() => Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path())),
         Ok(found) => found.blocks() * STAT_BLOCK,
         Err(_) => 0,
     };

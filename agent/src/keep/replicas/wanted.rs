@@ -1,4 +1,4 @@
-//! Protects the point that a failover will read, until it is pinned, kept points, and that of a replaced primary.
+//! Protects the point that a failover will read, until it is pinned, kept and labelled points, and that of a replaced primary.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -71,8 +71,16 @@ impl Wants for Committed {
         if may_be_kept || is_former || state.site.kept(self.vm, sequence).is_some() {
             return true;
         }
+        let is_labelled = state.site.labels_of(self.vm, self.clock.wall()).any(|one| one.point.sequence == sequence);
+        if is_labelled || self.chosen.holds(self.vm, sequence, Instant::now()) {
+            return true;
+        }
         let mut replaced = state.replaced.get(&self.vm).into_iter().flatten();
         replaced.any(|(point, at)| *point == sequence && take_over::is_retained(*at, self.clock.wall()))
+    }
+
+    fn rewind(&self) -> Option<Duration> {
+        self.consensus.has_caught_up().then(|| self.consensus.state().rewind_span().unwrap_or_default())
     }
 
     fn level(&self) -> Level {

@@ -315,7 +315,7 @@ impl Copy {
         Ok(import)
     }
 
-    /// Fetches what a pass still lacks.
+    /// Fetches what a pass still lacks: the listed files, then the logs of the trail.
     async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
         let mut ahead = 0;
         loop {
@@ -326,6 +326,11 @@ impl Copy {
                 ahead += 1;
             }
             if ahead == 0 {
+                let has_more;
+                (has_more, import) = self.beside(move || Ok((import.next_logs()?, import))).await?;
+                if has_more {
+                    continue;
+                }
                 return Ok(import);
             }
             let piece = match self.receive().await? {

@@ -171,14 +171,19 @@ fn said(action: FailoverAction) -> &'static str {
 fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
     use FailoverAction::{Discard, Planned, Resolve, Unplanned};
     let asked = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
-    match &request.name {
+    confirm_name(vm, request.name.as_deref(), request.yes || !asked)
+}
+
+/// Refuses unless the operator has `typed` the name `vm`, or need not.
+pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Result<(), Refusal> {
+    match typed {
         Some(typed) if typed != vm => {
             let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed));
             Err(Refusal::new(Class::Refused, "other_name", message)
                 .field("name")
                 .remedy("check the VM's name with `landfall vm list`"))
         }
-        None if asked && !request.yes => {
+        None if !is_sure => {
             let (vm, code) = (quoted(vm), "not_confirmed");
             let remedy = format!("confirm with --name {vm} or --yes; --dry-run shows what would be done");
             Err(Refusal::new(Class::Refused, code, format!("the command for {vm} is not confirmed"))
@@ -230,6 +235,7 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
     }
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
+            prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(parts, vm, request.point)).await.err());
             prepare_replica(parts, &state, vm, request, &mut prepared).await;
             let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {

@@ -15,5 +15,6 @@ pub(crate) mod proofs;
 pub(crate) mod reaching;
 pub(crate) mod relationships;
 pub(crate) mod resolving;
+pub mod rewinding;
 pub(crate) mod rights;
 pub(crate) mod seeds;

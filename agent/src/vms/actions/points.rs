@@ -106,6 +106,7 @@ async fn points_of(
     asked: Option<u64>,
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
     let (id, state) = (resolve_any(parts, vm).await?, parts.node.state());
+    Box::pin(super::rewinding::make_if_tick(parts, id, asked)).await?;
     let Some(replica) = state.replicas.get(&id) else {
         let (former, points) = history::former_with(parts, id, asked).await?;
         let (received, branches) = (Default::default(), Vec::new());
@@ -192,6 +193,7 @@ async fn export_at(
 /// Which bytes differ between two points, as the node that holds them finds.
 pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &parts.node;
+    Box::pin(super::rewinding::make_if_tick(parts, resolve_any(parts, vm).await?, Some(request.to))).await?;
     let (id, member, holder) = points_of(parts, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {

@@ -53,7 +53,9 @@ impl Inner {
             remove(&file)?;
             return durable::sync_folder(&folder).map_err(failed(&folder));
         }
-        self.retired(vm, terms)?;
+        if !terms.in_place {
+            self.retired(vm, terms)?;
+        }
         let paths: Vec<PathBuf> = images.iter().map(|image| real(&image.path)).collect();
         let others: Vec<_> = self.vms().iter().map(|other| other.shown()).collect();
         refuse_used(vm, images, others.iter().map(|other| &**other))?;

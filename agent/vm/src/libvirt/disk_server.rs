@@ -183,7 +183,7 @@ pub(super) struct Opened(Mutex<BTreeMap<(VmId, PathBuf, bool), Helper>>);
 impl Opened {
     /// As [`VmService::open_image`](crate::VmService::open_image).
     pub(super) async fn open(&self, host: &Arc<Host>, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
-        let key = (vm, opening.image.path.clone(), opening.retired.is_some());
+        let key = (vm, opening.image.path.clone(), opening.retired.is_some() || opening.in_place);
         let known = self.0.lock().get(&key).map(|helper| (helper.id, helper.view.clone()));
         if let Some((id, view)) = known
             && host.virsh.run(ASK, &["domid", &id.to_string()]).await.is_ok()

@@ -46,7 +46,7 @@ pub(super) struct Instants {
     pub catalog: Arc<Catalog>,
     open: Mutex<BTreeMap<FreezeId, Entry>>,
     incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
-    untouched: Untouched,
+    pub(super) untouched: Untouched,
     turns: Turns,
 }
 

@@ -340,6 +340,11 @@ impl VmService for Libvirt {
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         self.inner.home.check()?;
+        if reservation.terms.in_place {
+            // No stamp shows what is written to a network volume.
+            self.inner.instants.untouched.forget(vm);
+            self.inner.host.last_writes.forget(vm);
+        }
         self.inner.replicas.reserve_images(vm, reservation.clone(), self.list().await?).await
     }
 

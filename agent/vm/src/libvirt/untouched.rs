@@ -113,6 +113,10 @@ impl Untouched {
         self.0.lock().get(&vm).is_some_and(|(known, then)| *known == mark && then == now)
     }
 
+    pub(super) fn forget(&self, vm: VmId) {
+        self.0.lock().remove(&vm);
+    }
+
     pub(super) fn record(&self, vm: VmId, mark: Mark, stamps: Stamps) {
         let mut all = self.0.lock();
         if all.len() >= Self::MAX {

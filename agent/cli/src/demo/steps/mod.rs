@@ -10,6 +10,7 @@ mod owner_lost;
 mod placement;
 mod points;
 mod replica_move;
+mod rewind;
 mod second_copy;
 mod settings;
 pub mod site;
@@ -53,5 +54,6 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     output.step("The VM's node fails, and the VM starts at the other site", failover::lost(scenario)).await?;
     output.step("The VM returns, and only the differences are sent", failover::home(scenario)).await?;
     output.step("The whole site fails, and one command starts all its VMs", site::lost(scenario)).await?;
-    output.step("One more brings them home, to their own images", site::home(scenario)).await
+    output.step("One more brings them home, to their own images", site::home(scenario)).await?;
+    output.step("A table is dropped, and one command gets it back", rewind::run(scenario)).await
 }

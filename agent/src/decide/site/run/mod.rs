@@ -5,6 +5,7 @@
 mod moving;
 pub mod moving_in;
 pub mod repeating;
+mod restoring;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,6 +109,9 @@ pub fn node_of(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let tests = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
     let runs = vm.promotion.map(|promotion| promotion.holder).or_else(|| vm.primary?.sender);
     let named = || Some(state.member_named(row.progress.node.as_ref()?)?.id);
+    if run.goal == Goal::Restore {
+        return named();
+    }
     tests.or(runs).or(vm.replica.map(|replica| replica.holder)).or_else(named)
 }
 
@@ -171,6 +175,7 @@ impl Situation<'_> {
                 && Some(promotion.id) == row.progress.failover
         });
         match (step, unreversed) {
+            _ if self.run.goal == Goal::Restore => self.restoring(row),
             _ if !self.run.arrives => self.leaving(row),
             _ if self.run.is_moving_in(row) => self.moving_in(row),
             _ if is_move && step < RunStep::Starting => self.arriving(row),

@@ -21,8 +21,9 @@ impl Replicas {
     /// As [`VmService::reserve_images`](crate::VmService::reserve_images). `all` are the VMs of this host.
     pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, all: Vec<VmReport>) -> Result<(), Refusal> {
         let (Reservation { images, terms }, hook) = (reservation, self.hook.clone());
+        let are_old = !terms.for_other_node && !terms.in_place;
         if !images.is_empty() {
-            if !terms.for_other_node && (terms.retired.is_none() || !terms.left_from_here) {
+            if are_old && (terms.retired.is_none() || !terms.left_from_here) {
                 let message = "this node does not have the definition with which the VM left";
                 return Err(Refusal::new(Class::Refused, "not_retired", message));
             }
@@ -32,7 +33,7 @@ impl Replicas {
             refuse_used(vm, &images, all.iter())?;
             hook.reserve(vm, &images.iter().flat_map(sources).collect::<Vec<_>>())?;
             // Their marks went with the VM's domain, so nobody would remove them later.
-            images.iter().filter(|_| !terms.for_other_node).try_for_each(remove_stored)
+            images.iter().filter(|_| are_old).try_for_each(remove_stored)
         })
         .await
     }

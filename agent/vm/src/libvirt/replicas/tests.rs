@@ -24,6 +24,7 @@ const TEST: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e3";
 const OTHER: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e4";
 
 static TERMS: Terms = Terms {
+    in_place: false,
     primary: None,
     trusted: false,
     networks: landfall_proto::model::Networks(None),

@@ -1,0 +1,67 @@
+//! A table is dropped, and one command gets it back.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use landfall_api::shapes::rewind::{TrailRow, TrailStatus};
+use landfall_api::shapes::run::RunStatus;
+use landfall_proto::Refusal;
+use serde_json::Value;
+
+use super::site;
+use crate::demo::output::bytes;
+use crate::demo::scenario::Scenario;
+use crate::demo::until::{check, io, until};
+use crate::demo::vms;
+
+const SHOP: &str = "shop";
+const ORDERS: usize = 1024;
+/// How long the guest, or a change set, may take.
+const LONG: Duration = Duration::from_secs(60);
+
+/// A guest with one table on its disk. It fills or drops that when it finds a file of that name.
+const GUEST: &str = "while sleep 0.1; do
+  if [ -e fill ]; then seq -f 'order %09g' 1024 1<>vda.raw; rm fill; fi
+  if [ -e drop ]; then head -c 16384 /dev/zero 1<>vda.raw; rm drop; fi
+done";
+
+pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
+    scenario.run::<Value>("r1", &["settings", "set", "rewind=24h"]).await?;
+    scenario.output.explain("A new VM, shop, keeps a table of orders on its disk.");
+    let folder = vms::scripted(&scenario.nodes.at("p2")?.vms(), SHOP, GUEST)?;
+    site::protect(scenario, 1, &[]).await?;
+    let filled = change(scenario, &folder, "fill", ORDERS).await?;
+    scenario.output.explain("Somebody drops the table, and that is replicated like any other write.");
+    change(scenario, &folder, "drop", 0).await?;
+
+    let trail: TrailStatus = scenario.run("p1", &["point", "list", SHOP, "--from", "10m"]).await?;
+    for row in trail.rows.iter().skip(1).filter(|row| row.bytes > 0) {
+        scenario.output.result(&format!("tick {} at {} has changed {}", row.point, row.at, bytes(row.bytes)));
+    }
+    let before = filled.at.to_string();
+    let run: RunStatus = scenario.run("p1", &["vm", "restore", SHOP, "--before", &before, "--yes"]).await?;
+    let found = orders(&folder)?;
+    check(found == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || format!("{found} orders: {run:?}"))?;
+    scenario.output.result(&format!("shop runs again at its own site, with all {found} orders"));
+    run.vms.iter().flat_map(|vm| &vm.notes).for_each(|note| scenario.output.result(note));
+    Ok(())
+}
+
+fn orders(folder: &Path) -> Result<usize, Refusal> {
+    Ok(fs::read_to_string(folder.join("vda.raw")).map_err(|error| io(folder, &error))?.matches("order ").count())
+}
+
+/// Has the guest do `what`, which leaves so many orders. Returns a tick that has that.
+async fn change(scenario: &Scenario, folder: &Path, what: &str, left: usize) -> Result<TrailRow, Refusal> {
+    fs::write(folder.join(what), "").map_err(|error| io(folder, &error))?;
+    until("the guest", LONG, async || if orders(folder)? == left { Ok(()) } else { Err(what.into()) }).await?;
+    scenario.output.result(&format!("the table has {left} orders"));
+    let mut first = None;
+    // The next change set may have been on its way.
+    until("two more ticks", LONG, async || {
+        let mut trail: TrailStatus = scenario.quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
+        Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)
+    })
+    .await
+}

@@ -1,0 +1,171 @@
+//! Going back in time at the command line: `--before`, the trail in `point list`, and `point create`.
+
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::client::route;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::point::PointStatus;
+use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailGap, TrailQuery, TrailStatus};
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_proto::message::control::Consistency;
+
+use crate::amount::{bytes, duration, seconds};
+use crate::moment::past;
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::summary::{Summary, counted};
+use crate::table::{Facts, Table, ToText};
+
+/// How many gaps `point list` and `vm show` name.
+const GAPS_NAMED: usize = 3;
+/// How long they wait for the trail, which may be at a site that is down.
+const TRAIL_DEADLINE: Duration = Duration::from_secs(2);
+
+pub(super) fn at(vm: &VmSelector, rest: &[&str]) -> String {
+    route(&[&["vms", &vm.to_string()], rest].concat())
+}
+
+/// Which point a command takes.
+#[derive(Debug, Args)]
+pub(crate) struct Chosen {
+    /// The point or tick, by its number in `point list`. Default: the newest. Example: --point 41
+    #[arg(long, value_name = "POINT")]
+    point: Option<u64>,
+    /// The newest point or tick that had arrived by this time. Default: now. Example: --before 14:03:20
+    #[arg(long, value_name = "TIME", value_parser = past, conflicts_with = "point")]
+    before: Option<Utc>,
+}
+
+impl Chosen {
+    /// Its number. A tick is made a point for that.
+    pub(super) async fn number(self, vm: &VmSelector, session: &mut Session<'_>) -> Result<Option<u64>, Ended> {
+        if self.before.is_none() {
+            return Ok(self.point);
+        }
+        let (path, choice) = (at(vm, &["points", "make"]), PointChoice { before: self.before, point: None });
+        let made: PointStatus =
+            session.ask_to_end(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
+        let console = session.console();
+        let said = Summary::of(format!("That is point {}, taken at {}.", made.point, made.taken_at));
+        console.hint(said.text(&console.style).trim_end());
+        Ok(Some(made.point))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Listing {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// Lists the ticks of its trail instead, from this time on, with the bytes that each has changed. Default: the points.
+    /// Example: --from 14:00
+    #[arg(long, value_name = "TIME", value_parser = past)]
+    from: Option<Utc>,
+    /// The same up to this time. Default: now. Example: --to 14:10
+    #[arg(long, value_name = "TIME", value_parser = past)]
+    to: Option<Utc>,
+}
+
+pub(super) async fn list(Listing { vm, from, to }: Listing, session: &mut Session<'_>) -> Result<(), Ended> {
+    if from.or(to).is_some() {
+        let query = TrailQuery { from, to, rows: None };
+        let answer = session.ask(Method::POST, &at(&vm, &["trail"]), Some(&query), None, "listing").await?;
+        return session.print::<TrailStatus>(&answer);
+    }
+    let listed = session.read::<Vec<PointStatus>>(&at(&vm, &["points"])).await;
+    let Some(trail) = overview(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some()) else {
+        return listed;
+    };
+    let console = session.console();
+    let there = trail.site.as_ref().map(|site| format!("At {site}:\n{}", trail.points.text(&console.style)));
+    let text = format!("{}\n{}", there.unwrap_or_default(), facts(&trail, GAPS_NAMED, &console.style));
+    Ok(console.data(text.as_bytes())?)
+}
+
+/// The trail without its ticks, if tables are printed and the VM has a trail or a label.
+async fn overview(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
+    let path = session.prints_tables().then(|| at(vm, &["trail"]))?;
+    let trail: TrailStatus = tokio::time::timeout(TRAIL_DEADLINE, session.fetch(&path)).await.ok()?.ok()?;
+    (trail.rewind_seconds.is_some() || !trail.labels.is_empty()).then_some(trail)
+}
+
+/// `vm show`, with the trail.
+pub(super) async fn show(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+    session.read::<VmDetail>(&at(vm, &[])).await?;
+    let Some(trail) = overview(vm, session).await else { return Ok(()) };
+    let console = session.console();
+    Ok(console.data(format!("\n{}", facts(&trail, GAPS_NAMED, &console.style)).as_bytes())?)
+}
+
+/// Its span, its latest `gaps`, and the labels.
+fn facts(trail: &TrailStatus, gaps: usize, style: &Style) -> String {
+    let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
+        (_, None) => "off; `landfall settings set rewind=24h` at the replica's site turns it on".to_owned(),
+        (None, _) => "begins with the next change set".to_owned(),
+        (Some((first, last)), Some(rewind)) => format!(
+            "{first} to {last} ({} of {}): {} in {}",
+            seconds(last.0.0.saturating_sub(first.0.0) / 1000),
+            seconds(rewind),
+            counted(trail.ticks as usize, "tick"),
+            bytes(trail.stored_bytes)
+        ),
+    };
+    let gap = |gap: &TrailGap| format!("{} to {}{}", gap.from, gap.to, if gap.is_damage { ": damaged" } else { "" });
+    let (earlier, named) = trail.gaps.split_at(trail.gaps.len().saturating_sub(gaps));
+    let earlier = (!earlier.is_empty()).then(|| format!("{} earlier ones: see `point list --from`", earlier.len()));
+    let labels = trail.labels.iter();
+    Facts::default()
+        .fact("trail", span)
+        .each("gap", earlier.into_iter().chain(named.iter().map(gap)))
+        .each("label", labels.map(|one| format!("point {}, until {}: {}", one.point, one.until, one.label)))
+        .text(style)
+}
+
+impl ToText for TrailStatus {
+    fn text(&self, style: &Style) -> String {
+        let mut table = Table::new(["POINT", "ARRIVED", "CHANGED", "TICKS"]);
+        for row in &self.rows {
+            table.row([row.point.to_string(), row.at.to_string(), bytes(row.bytes), row.ticks.to_string()]);
+        }
+        let is_grouped = self.rows.iter().any(|row| row.ticks > 1);
+        if !is_grouped {
+            table.drop_last_column();
+        }
+        let closer = if is_grouped { "A row stands for several ticks: a shorter time shows each.\n" } else { "" };
+        format!("{}{closer}\n{}", table.text(style), facts(self, usize::MAX, style))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Creation {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// What `point list` calls it. Default: "on request". Example: --label "before the update"
+    #[arg(long, value_name = "TEXT", default_value = "on request", hide_default_value = true)]
+    label: String,
+    /// For how long it stays, up to 90d. Default: 7d. Example: --keep 30d
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    keep: Option<Duration>,
+}
+
+pub(super) async fn create(Creation { vm, label, keep }: Creation, session: &mut Session<'_>) -> Result<(), Ended> {
+    let request = PointCreate { label, keep_seconds: keep.map(|keep| keep.as_secs()) };
+    let answer = session.ask_to_end(Method::POST, &at(&vm, &["points"]), Some(&request), None, "sending").await?;
+    session.report(&answer, |PointStatus { point, consistency, .. }| {
+        let kind = match consistency {
+            Consistency::Application => "It is application-consistent.",
+            Consistency::Off => "The VM was off.",
+            Consistency::Crash => "It is crash-consistent: no guest agent has frozen the file systems.",
+        };
+        let kept = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
+        Summary::of(format!("Point {point} of {vm} is at the other site, and stays for {kept}. {kind}"))
+            .and([format!("`landfall vm restore {vm} --point {point}` goes back to it.")])
+    })
+}
+
+impl ToText for PointStatus {
+    fn text(&self, style: &Style) -> String {
+        vec![self.clone()].text(style)
+    }
+}

@@ -1,0 +1,60 @@
+//! `vm restore`: its plan, the confirmation, and watching its run.
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::rewind::VmRestore;
+use landfall_api::shapes::run::{RunState, RunStatus};
+use landfall_api::shapes::vm::VmSelector;
+
+use super::failover::Confirmation;
+use super::rewind::at;
+use super::site_run;
+use crate::moment::past;
+use crate::session::{Ended, Session};
+use crate::table::{ToText, printable};
+
+#[derive(Debug, Args)]
+pub(crate) struct Restoring {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// The newest point or tick that had arrived by this time. Default: none. Example: --before 14:03:20
+    #[arg(long, value_name = "TIME", value_parser = past, required_unless_present = "point")]
+    before: Option<Utc>,
+    /// A point or tick instead, by its number in `point list`. Default: none. Example: --point 41
+    #[arg(long, value_name = "POINT", conflicts_with = "before")]
+    point: Option<u64>,
+    #[command(flatten)]
+    sure: Confirmation,
+    /// Only shows what would be done. Default: off.
+    #[arg(long)]
+    dry_run: bool,
+    /// Returns once the restore has begun. Default: off.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Result<(), Ended> {
+    let Restoring { vm, before, point, sure: Confirmation { yes, name }, dry_run, no_wait } = asked;
+    let (path, mut request) = (at(&vm, &["restore"]), VmRestore { before, point, name, yes, dry_run });
+    if !yes && !dry_run && request.name.is_none() && session.console().can_ask() {
+        let check = VmRestore { dry_run: true, ..request.clone() };
+        let plan: RunStatus = session.ask_to_end(Method::POST, &path, Some(&check), None, "checking").await?.shape()?;
+        if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
+            let console = session.console();
+            console.message(&plan.text(&console.style));
+            let typed = console.prompt(&format!("To go on, type the VM's name ({}):", printable(&row.name)));
+            // The point that the person has seen.
+            request = VmRestore {
+                point: row.point,
+                name: Some(typed).filter(|typed| !typed.is_empty()),
+                ..VmRestore::default()
+            };
+        }
+    }
+    let answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "beginning").await?;
+    if dry_run || no_wait {
+        return session.print::<RunStatus>(&answer);
+    }
+    site_run::watch(answer.shape()?, session).await
+}

@@ -1,0 +1,131 @@
+//! Random histories of a replica with a trail, and restores into real images. Every tick and point is what was sent.
+
+use std::fs;
+
+use landfall_kit::{rounds, seed};
+use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
+use landfall_proto::message::data::Extent;
+use landfall_proto::model::PointName;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use super::tests::Holder;
+use crate::folder::changes::changes;
+use crate::folder::test_primary::{check_points, listed};
+use crate::image::change_set::ChangeSetWriter;
+use crate::image::restore::RestoredDisk;
+use crate::image::unchanged::Volumes;
+use crate::image::{Image, ImageFormat, extent, qemu};
+
+fn has_qemu(test: &str) -> bool {
+    let is_there = std::process::Command::new(qemu::QEMU_NBD).arg("--version").output().is_ok();
+    if !is_there {
+        landfall_kit::say_skipped(test, "it needs qemu-nbd");
+    }
+    is_there
+}
+
+impl Holder {
+    /// Gives the first two disks what they held at `tick`, through images. The differences pass `line`.
+    fn restore(&mut self, tick: u64, line: fn(Extent) -> Extent) -> Result<(), Refusal> {
+        self.make(tick)?;
+        let (from, to) = (self.store.pin(None)?, self.store.pin(Some(tick))?);
+        let (log, path) = (self.root.path().join("log"), self.root.path().join("image"));
+        let targets: Vec<_> = self.primary.disks[..2].iter().map(|(target, _)| target.clone()).collect();
+        let mut writer = ChangeSetWriter::create(&log, None)?;
+        changes(&from, &to, &targets, &mut |extent| extent.map_or(Ok(()), |extent| writer.append(&line(extent))))?;
+        writer.seal(None)?;
+        for (at, target) in targets.into_iter().enumerate() {
+            let (now, then) = (&from.entry().disks[at], &to.entry().disks[at]);
+            let (index, _) = self.primary.index("sent", &self.primary.history[&from.tip().sequence][at].1);
+            let image = Image { target, path: path.clone(), format: ImageFormat::Raw, bytes: now.bytes };
+            let disk = RestoredDisk { number: at as u16, image, from: now.root, to: then.root, bytes: then.bytes };
+            let content = &mut self.primary.disks[at].1;
+            fs::write(&path, &content).unwrap();
+            disk.check(&log, &index, &Volumes::default())?;
+            disk.write(&log, &Ok(Vec::new()), &Volumes::default(), &|_| {})?;
+            content[..then.bytes as usize].copy_from_slice(&self.primary.history[&tick][at].1);
+            assert!(fs::read(&path).unwrap() == *content, "disk {at} does not hold tick {tick}");
+        }
+        Ok(())
+    }
+
+    /// Disks of whole sectors, as QEMU writes them.
+    fn with_disks(mut self, sectors: [usize; 2]) -> Self {
+        self.primary.disks.iter_mut().zip(sectors).for_each(|((_, disk), sectors)| disk.resize(512 * sectors, 0));
+        self
+    }
+}
+
+#[test]
+fn a_restore_overwrites_only_what_a_point_has_and_only_with_the_point_that_was_chosen() {
+    if !has_qemu("a restore") {
+        return;
+    }
+    let mut holder = Holder::new(3600, 1).with_disks([5 * 8192 + 3, 8192]);
+    holder.cycles(3);
+    let forged = |sent: Extent| extent::data(sent.disk, sent.offset, vec![9; extent::length(&sent) as usize]);
+    assert_eq!(holder.restore(2, forged).unwrap_err().code, "root_mismatch");
+    holder.primary.disks[0].1[100] ^= 1;
+    assert_eq!(holder.restore(2, |sent| sent).expect_err("the write is lost").code, "only_copy");
+    holder.primary.disks[1].1.resize(9 << 20, 5);
+    holder.send().unwrap();
+    holder.restore(2, |sent| sent).unwrap();
+}
+
+fn history(seed: u64, restores: bool) {
+    let (mut random, mut readers) = (StdRng::seed_from_u64(seed), Vec::new());
+    let mut holder = Holder::new([8, 30, 3600][seed as usize % 3], seed).with_disks([781, 128]);
+    holder.cycles(2);
+    for step in 0..60 {
+        let (kind, tick) = (random.random_range(0..14), holder.ticks().choose(&mut random).copied());
+        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {tick:?} of {:?}", listed(&holder.store));
+        holder.primary.every = random.random_range(1..6);
+        let disks = &mut holder.primary.disks;
+        match (kind, tick) {
+            (0, _) => disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
+            (1, _) if disks.len() > 2 => drop(disks.pop()),
+            (1, _) => disks.push(("vdc".parse().unwrap(), vec![3; 65_536])),
+            (2, _) => holder.store.set_recovery_points(random.random_range(0..4)).unwrap(),
+            (3, _) => holder.store.trail().legs.iter().take(1).for_each(|leg| leg.give_way(UnixMillis(1)).unwrap()),
+            (4, _) => {
+                readers.clear();
+                holder.reopen();
+            }
+            (5, _) => {
+                readers.clear();
+                holder.move_away(step % 4);
+            }
+            (6, _) => {
+                let point = holder.store.manifest().points.choose(&mut random).unwrap();
+                let removed = holder.store.remove_points(&[PointName { sequence: point.sequence, root: point.root }]);
+                assert!(removed.as_ref().err().is_none_or(|why| why.code == "point_needed"), "{removed:?}");
+            }
+            (7, Some(tick)) if restores => holder.restore(tick, |sent| sent).unwrap(),
+            (8..=11, Some(tick)) => {
+                // Change sets come while it is made.
+                let replayed = holder.store.begin_replay(tick).unwrap().map(|replay| replay.run().unwrap());
+                if let Some(replayed) = replayed {
+                    holder.cycles(step % 3);
+                    holder.store.list_replayed(replayed).unwrap();
+                }
+                readers.drain(..readers.len().saturating_sub(2));
+                readers.push(holder.store.pin(Some(tick)).unwrap());
+            }
+            _ => holder.cycles(3),
+        }
+        holder.send().unwrap();
+        assert_eq!(holder.store.fault(), None);
+        check_points(&holder.store, &holder.primary.history);
+        assert!(holder.figures(0).gaps.iter().all(|gap| !gap.is_damage));
+    }
+    holder.check(holder.ticks().choose_multiple(&mut random, 12).copied());
+}
+
+#[test]
+fn after_any_history_every_tick_and_every_restore_is_right() {
+    let (first, restores) = (seed(), has_qemu("restores in a history"));
+    (first..first + rounds(3, 1000)).for_each(|seed| history(seed, restores));
+}

@@ -1,0 +1,211 @@
+//! The files of one leg.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{BufReader, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
+use serde::{Deserialize, Serialize};
+
+use super::tick::{RECORD_BYTES, Tick};
+use super::{Trail, record_cut};
+use crate::folder::{chain, leftover};
+use crate::image::change_set::ChangeSetReader;
+use crate::image::durable::{self, fault};
+use crate::image::extent;
+use crate::image::tree::BLOCK_BYTES;
+
+pub(super) const TICKS: &str = "ticks";
+pub(super) const LOGS: &str = "logs";
+const DAMAGED: &str = "damaged";
+
+/// The most damaged logs that are recorded of one leg. Any other is found when it is used.
+const DAMAGED_MAX: usize = 1024;
+
+pub(super) fn name(base: u64, kind: &str) -> String {
+    format!("{base:020}.{kind}")
+}
+
+/// The base of the leg that a file or folder of this name belongs to.
+pub(super) fn base_of(name: &str) -> Option<u64> {
+    let (digits, kind) = name.split_once('.')?;
+    digits.parse().ok().filter(|_| digits.len() == 20 && [TICKS, LOGS, DAMAGED].contains(&kind))
+}
+
+/// Removes the files of a leg. Its records go first: without them the rest is only left over.
+pub(super) fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
+    durable::remove(&folder.join(name(base, TICKS)))?;
+    durable::sync_folder(folder)?;
+    durable::remove(&folder.join(name(base, DAMAGED)))?;
+    leftover::remove(&folder.join(name(base, LOGS))).map(drop)
+}
+
+/// A listed point, and the ticks that follow it.
+#[derive(Clone, Debug)]
+pub struct Leg {
+    folder: PathBuf,
+    /// The number of that point.
+    pub(super) base: u64,
+    /// The first record that can be read: that of the point, unless it is damaged.
+    pub first: Tick,
+    /// The newest tick.
+    pub last: Tick,
+    /// The records up to that one. A crash may have left a torn one behind them.
+    pub(super) records: u64,
+}
+
+impl Leg {
+    /// `None` if it has no record.
+    pub(super) fn read(folder: &Path, base: u64) -> Result<Option<Self>, Refusal> {
+        let path = folder.join(name(base, TICKS));
+        let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
+        let failed = |error| fault("read", &path, &error);
+        let record = |number: u64| {
+            let mut bytes = [0; RECORD_BYTES];
+            let read = file.read_exact_at(&mut bytes, number * RECORD_BYTES as u64).map_err(failed);
+            read.map(|()| Some((number, Tick::decode(&bytes)?))).transpose()
+        };
+        let mut all = (0..file.metadata().map_err(failed)?.len() / RECORD_BYTES as u64).filter_map(record);
+        let Some(first) = all.next().transpose()? else { return Ok(None) };
+        let (number, last) = all.next_back().transpose()?.unwrap_or(first);
+        Ok(Some(Self { folder: folder.to_owned(), base, first: first.1, last, records: number + 1 }))
+    }
+
+    /// Begins one at the listed point `first`.
+    pub(super) fn begin(folder: &Path, first: Tick) -> Result<Self, Refusal> {
+        let leg = Self { folder: folder.to_owned(), base: first.tip.sequence, first, last: first, records: 1 };
+        leg.make_folder()?;
+        durable::replace(&leg.path(TICKS), &first.encode()).map(|()| leg)
+    }
+
+    pub(super) fn make_folder(&self) -> Result<(), Refusal> {
+        fs::create_dir_all(self.path(LOGS)).map_err(|error| fault("create", &self.path(LOGS), &error))
+    }
+
+    /// The room that its logs take.
+    pub fn stored_bytes(&self) -> u64 {
+        self.last.stored
+    }
+
+    pub(super) fn path(&self, kind: &str) -> PathBuf {
+        self.folder.join(name(self.base, kind))
+    }
+
+    /// The log of `tick`, from the replica's folder.
+    pub(super) fn log_name(&self, tick: &Tick) -> String {
+        format!("{}/{}", name(self.base, LOGS), tick.tip.sequence)
+    }
+
+    /// Adds `tick`, which the sealed `log` makes of the last one. The log gets a second name, so no byte is written again.
+    pub(super) fn append(&mut self, mut tick: Tick, log: &Path) -> Result<(), Refusal> {
+        tick.stored = self.last.stored;
+        if tick.tip.root != self.last.tip.root {
+            let kept = self.folder.join(self.log_name(&tick));
+            durable::remove(&kept)?;
+            let linked = durable::step("link log").and_then(|()| fs::hard_link(log, &kept));
+            let file = linked.and_then(|()| fs::metadata(&kept)).map_err(|error| fault("link", &kept, &error))?;
+            durable::sync_folder(&self.path(LOGS))?;
+            (tick.log_bytes, tick.stored) = (file.len(), tick.stored + file.blocks() * 512);
+        }
+        let path = self.path(TICKS);
+        let file = File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?;
+        durable::step("write tick")
+            .and_then(|()| file.write_all_at(&tick.encode(), self.records * RECORD_BYTES as u64))
+            .map_err(|error| fault("write", &path, &error))?;
+        durable::sync(&file, &path)?;
+        (self.last, self.records) = (tick, self.records + 1);
+        Ok(())
+    }
+
+    /// Its records in order; `None` for one that cannot be read.
+    pub(super) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
+        let mut file = File::open(self.path(TICKS)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
+        (0..self.records).map(move |_| {
+            let mut record = [0; RECORD_BYTES];
+            file.as_mut()?.read_exact(&mut record).ok().and_then(|()| Tick::decode(&record))
+        })
+    }
+
+    /// Opens the log of `tick`.
+    pub(super) fn open_log(&self, tick: &Tick) -> Result<ChangeSetReader, Refusal> {
+        let path = self.folder.join(self.log_name(tick));
+        let log = ChangeSetReader::open_sealed(&path)?;
+        match log.change_set() {
+            Some(set) if set.tip == tick.tip => Ok(log),
+            _ => Err(chain::damaged(&path, "is the log of another tick")),
+        }
+    }
+
+    /// Reads the log of `tick` from the extent `first` on, until `budget` is spent. Returns the next extent if any is left.
+    pub(super) fn check_log(&self, tick: &Tick, first: u64, budget: &mut u64) -> Result<Option<u64>, Refusal> {
+        let mut log = self.open_log(tick)?;
+        log.skip_to(first)?;
+        let mut next = first;
+        while *budget > 0 {
+            let Some(extent) = log.next_extent()? else { return Ok(None) };
+            *budget = budget.saturating_sub(extent::data_length(&extent).max(BLOCK_BYTES));
+            next += 1;
+        }
+        Ok(Some(next))
+    }
+
+    /// The ticks whose logs are known to be damaged.
+    pub fn damaged(&self) -> BTreeSet<u64> {
+        serde_json::from_slice(&fs::read(self.path(DAMAGED)).unwrap_or_default()).unwrap_or_default()
+    }
+
+    pub(super) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
+        let mut all = self.damaged();
+        if !self.path(TICKS).exists() || !all.insert(sequence) || all.len() > DAMAGED_MAX {
+            return Ok(());
+        }
+        durable::replace(&self.path(DAMAGED), &serde_json::to_vec(&all).unwrap_or_default())
+    }
+
+    pub(super) fn remove(&self) -> Result<(), Refusal> {
+        remove(&self.folder, self.base)
+    }
+
+    /// Removes it before its time, which is recorded.
+    pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
+        self.remove().inspect(|()| record_cut(&self.folder, now))
+    }
+}
+
+/// Where the reading back of a trail goes on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::folder) struct LogCursor {
+    tick: u64,
+    extent: u64,
+}
+
+impl Trail {
+    /// Reads the logs that had arrived by `until` back, until `budget` is spent. Returns where to go on, if anywhere.
+    pub(in crate::folder) fn read_back(
+        &self,
+        from: LogCursor,
+        until: UnixMillis,
+        budget: &mut u64,
+    ) -> Result<Option<LogCursor>, Refusal> {
+        for leg in self.legs.iter().filter(|leg| leg.last.tip.sequence >= from.tick) {
+            let mut follows_damage = false;
+            for record in leg.ticks() {
+                let is_cut_off = std::mem::replace(&mut follows_damage, record.is_none());
+                let Some(tick) = record.filter(|tick| tick.tip.sequence >= from.tick && tick.at <= until) else {
+                    continue;
+                };
+                let number = tick.tip.sequence;
+                let first = if number == from.tick { from.extent } else { 0 };
+                match if tick.log_bytes > 0 { leg.check_log(&tick, first, budget) } else { Ok(None) } {
+                    Ok(Some(extent)) => return Ok(Some(LogCursor { tick: number, extent })),
+                    Ok(None) if !is_cut_off => {}
+                    _ => leg.record_damage(number)?,
+                }
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,241 @@
+//! Makes a point of a tick: an overlay on the point before, the logs written into it, and the result held against its root.
+//!
+//! The overlay stands beside the chain of the later points, which so gets no deeper. The store is free meanwhile.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::message::data::Tip;
+use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Code, Refusal};
+
+use super::{Leg, Tick};
+use crate::folder::chain::{Overlay, PointDisk};
+use crate::folder::export::PinnedPoint;
+use crate::folder::manifest::{DiskEntry, POINTS_MAX, PointEntry};
+use crate::folder::pins::Replaying;
+use crate::folder::read_back::sound_leaves;
+use crate::folder::store::ReplicaStore;
+use crate::folder::verify::range_of;
+use crate::image::index::UNKNOWN;
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
+use crate::image::tree::{self, Hash, LEAF_BYTES};
+use crate::image::{Ranges, Readable, durable, extent};
+
+/// What the names of the files of such a point contain. A later point may still need those that it once had.
+pub(in crate::folder) const TICK: &str = ".tick.";
+
+/// How many such points are listed at a time, unless more are in use.
+const LISTED_MAX: usize = 4;
+
+fn file_name(target: &DiskTarget, sequence: u64, kind: &str) -> String {
+    format!("{target}-{sequence:020}{TICK}{kind}")
+}
+
+impl PointEntry {
+    /// Whether it was made of a tick.
+    pub(in crate::folder) fn is_replayed(&self) -> bool {
+        self.disks.first().is_some_and(|disk| disk.file == file_name(&disk.target, self.sequence, "qcow2"))
+    }
+}
+
+/// A tick that is about to be made.
+#[derive(Debug)]
+pub struct Replay {
+    leg: Leg,
+    tick: Tick,
+    start: PinnedPoint,
+    _replaying: Replaying,
+}
+
+/// Its verified files, which nothing lists yet.
+#[derive(Debug)]
+pub struct Replayed {
+    replay: Replay,
+    disks: Vec<DiskEntry>,
+}
+
+fn damaged(tick: &Tick, why: &str) -> Refusal {
+    Refusal::new(Class::Failed, Code::Damaged.word(), format!("tick {} cannot be made: {why}", tick.tip.sequence))
+        .field("point")
+        .remedy(
+            "`landfall point list VM` shows the gap: choose a time outside it. The second copy may be whole: `landfall vm \
+             move VM --to NODE`, then repeat this",
+        )
+}
+
+impl ReplicaStore {
+    /// The listed points of which no damage is known.
+    pub fn sound_points(&self) -> Vec<Tip> {
+        self.manifest.points.iter().filter(|point| !self.is_damaged(point)).map(PointEntry::tip).collect()
+    }
+
+    /// Begins to make the tick `sequence`; `None` if it is a listed point. One is made at a time.
+    pub fn begin_replay(&mut self, sequence: u64) -> Result<Option<Replay>, Refusal> {
+        if self.manifest.point(sequence).is_some() {
+            return Ok(None);
+        }
+        self.make_room_for_replay()?;
+        let (sound, newest) = (self.sound_points(), self.manifest.newest().map_or(0, |point| point.sequence));
+        let legs = self.trail().legs.into_iter().rev();
+        let found = legs
+            .filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence))
+            .find_map(|leg| Some((leg.with_starts(&sound).find(|(tick, _)| tick.tip.sequence == sequence)?, leg)));
+        let ((tick, start), leg) = found.ok_or_else(|| {
+            Refusal::not_found("point", &sequence.to_string()).remedy("`landfall point list VM` shows what there is")
+        })?;
+        let start = start.ok_or_else(|| damaged(&tick, "a log or the point before it is damaged"))?;
+        Ok(Some(Replay {
+            leg,
+            tick,
+            start: self.pin(Some(start.sequence))?,
+            _replaying: Replaying::new(&self.shared)?,
+        }))
+    }
+
+    fn make_room_for_replay(&mut self) -> Result<(), Refusal> {
+        let replayed: Vec<u64> = self.asides().collect();
+        let is_unused = |point: &&u64| !self.shared.is_read(**point) && !self.shared.is_base(**point);
+        if let Some(unused) = replayed.iter().find(is_unused).filter(|_| replayed.len() >= LISTED_MAX) {
+            self.change_points(|points| points.retain(|point| point.sequence != *unused))?;
+            self.retain()?;
+        }
+        // The next change set must still find a place.
+        if self.manifest.points.len() + 2 >= POINTS_MAX {
+            return Err(Refusal::new(Class::Failed, "too_many_points", "too many points are in use")
+                .remedy("end exports, copies and test failovers that read old points"));
+        }
+        Ok(())
+    }
+
+    /// The listed points that stand beside the chain.
+    pub(in crate::folder) fn asides(&self) -> impl Iterator<Item = u64> {
+        let older = self.manifest.points.split_last().map_or(&[][..], |(_, older)| older);
+        older.iter().filter(|point| point.is_replayed()).map(|point| point.sequence)
+    }
+
+    /// Lists a tick that was made. It goes with the next change set, unless somebody reads or retains it.
+    pub fn list_replayed(&mut self, Replayed { replay, disks }: Replayed) -> Result<(), Refusal> {
+        self.check_untouched()?;
+        let point = replay.tick.point();
+        let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
+        // What it changed counts with the next point.
+        let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks };
+        let at = self.manifest.points.partition_point(|point| point.sequence < sequence);
+        if self.manifest.points.get(at).is_none_or(|next| next.sequence == sequence) {
+            return Err(Refusal::not_found("point", &sequence.to_string()));
+        }
+        self.change_points(|points| points.insert(at, entry))?;
+        self.record_stamps()
+    }
+}
+
+impl Replay {
+    /// The ticks whose logs lead from the point to it.
+    fn logs(&self) -> impl Iterator<Item = Tick> {
+        let numbers = self.start.tip().sequence + 1..=self.tick.tip.sequence;
+        self.leg.ticks().flatten().filter(move |tick| tick.log_bytes > 0 && numbers.contains(&tick.tip.sequence))
+    }
+
+    /// Records that the log of `tick` cannot be read.
+    fn lost(&self, tick: &Tick, why: &Refusal) -> Refusal {
+        if let Err(refusal) = self.leg.record_damage(tick.tip.sequence) {
+            tracing::warn!(%refusal, "the damage of a log is not recorded");
+        }
+        damaged(&self.tick, &why.message)
+    }
+
+    fn disks(&self) -> Result<Vec<(DiskSpec, Root)>, Refusal> {
+        let Some(last) = self.logs().last() else { return Ok(self.start.entry().specs()) };
+        let log = self.leg.open_log(&last).map_err(|why| self.lost(&last, &why))?;
+        Ok(log.change_set().map(|set| set.disks.clone()).unwrap_or_default())
+    }
+
+    /// Writes its files. Blocks for as long as reading its logs takes.
+    pub fn run(self) -> Result<Replayed, Refusal> {
+        let (layout, wanted) = (self.start.layout(), self.disks()?);
+        let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
+        for (DiskSpec { target, bytes }, root) in wanted {
+            let below = self.start.entry().disk(&target).ok_or_else(|| damaged(&self.tick, "a disk was added"))?;
+            let [file, leaves] = ["qcow2", "leaves"].map(|kind| file_name(&target, self.tick.tip.sequence, kind));
+            let _names = self.start.shared().opening();
+            overlays.insert(target.clone(), (Overlay::create(layout, &file, &below.file, bytes)?, Ranges::new(bytes)));
+            disks.push((DiskEntry { target, bytes, root, file, leaves }, below));
+        }
+        self.logs().try_for_each(|tick| self.apply(&tick, &mut overlays))?;
+        for (disk, below) in &mut disks {
+            let Some((overlay, written)) = overlays.remove(&disk.target) else { continue };
+            overlay.finish()?;
+            let written = written.finish();
+            match written.is_empty() && disk.bytes == below.bytes {
+                true => (disk.root, disk.leaves) = (below.root, below.leaves.clone()),
+                false => disk.root = self.write_leaves(disk, below, &written)?,
+            }
+        }
+        let disks: Vec<DiskEntry> = disks.into_iter().map(|(disk, _)| disk).collect();
+        let root = tree::content_root(disks.iter().map(|disk| (&disk.target, disk.bytes, &disk.root)));
+        if root != self.tick.tip.root && !planted::is(Bug::ReplayNotVerified) {
+            let start = self.start.tip().sequence;
+            return Err(damaged(&self.tick, &format!("point {start} and the logs after it do not give its root"))
+                .remedy(format!(
+                    "`landfall point verify VM --point {start} --wait` repairs that point; then repeat this"
+                )));
+        }
+        durable::sync_folder(layout.folder())?;
+        Ok(Replayed { replay: self, disks })
+    }
+
+    fn apply(&self, tick: &Tick, overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>) -> Result<(), Refusal> {
+        let lost = |why: Refusal| self.lost(tick, &why);
+        let mut log = self.leg.open_log(tick).map_err(lost)?;
+        let disks = log.change_set().map(|set| set.disks.clone()).unwrap_or_default();
+        let sizes: Vec<u64> = disks.iter().map(|(disk, _)| disk.bytes).collect();
+        while let Some(extent) = log.next_extent().map_err(lost)? {
+            extent::check_place(&extent, &sizes).map_err(lost)?;
+            if let Some((overlay, written)) = overlays.get_mut(&disks[usize::from(extent.disk)].0.target) {
+                overlay.apply(&extent)?;
+                written.push(extent.offset..extent.offset + extent::length(&extent));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the leaves that were `written` back, takes the hashes of the others from `below`, and returns the root.
+    fn write_leaves(&self, disk: &DiskEntry, below: &DiskEntry, written: &[Range<u64>]) -> Result<Root, Refusal> {
+        let (layout, content) = (self.start.layout(), self.start.open(disk)?);
+        let count = tree::node_count(disk.bytes, LEAF_BYTES);
+        let old = sound_leaves(layout, below);
+        // The last leaf of a disk that has grown may be short, or its root.
+        let same = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
+        let path = layout.path(&disk.leaves);
+        let mut writer = LeafWriter::create(&path, disk.bytes, true, &path.with_extension("none"))?;
+        let (mut written, mut buffer) = (written.iter().peekable(), vec![0; LEAF_BYTES as usize]);
+        for first in (0..count).step_by(PAGE_LEAVES as usize) {
+            let end = count.min(first + PAGE_LEAVES);
+            let known = old.as_ref().filter(|_| first < same).map(|old| old.stored(first, end.min(same) - first));
+            let mut known = known.transpose()?.unwrap_or_default().into_iter();
+            let hash = |leaf: u64| {
+                let range = range_of(disk, leaf);
+                while written.next_if(|part| part.end <= range.start).is_some() {}
+                match known.next().filter(|_| written.peek().is_none_or(|part| range.end <= part.start)) {
+                    Some(hash) => Ok(hash),
+                    None => read_hash(&content, range, &mut buffer),
+                }
+            };
+            writer.write(&mut (first..end).map(hash).collect::<Result<Vec<_>, _>>()?)?;
+        }
+        writer.finish()
+    }
+}
+
+fn read_hash(content: &PointDisk, leaf: Range<u64>, buffer: &mut [u8]) -> Result<Hash, Refusal> {
+    let length = leaf.end - leaf.start;
+    let run = content.run_at(leaf.start, length)?;
+    if run.hole && run.length == length {
+        return Ok(UNKNOWN);
+    }
+    let data = &mut buffer[..length as usize];
+    content.read_at(leaf.start, data).map(|()| tree::data_hash(content.bytes(), leaf.start, data))
+}

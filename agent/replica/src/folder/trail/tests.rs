@@ -1,0 +1,332 @@
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::message::rewind::{ROWS_MAX, TrailFigures, Window};
+use proptest::prelude::*;
+
+use super::tick::RECORD_BYTES;
+use super::*;
+use crate::folder::pins::Wants;
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
+use crate::folder::{Import, ReplicaStore, chain};
+use crate::image::durable::faults;
+
+/// The setting `rewind`, in seconds.
+#[derive(Debug)]
+struct Rewind(u64);
+
+impl Wants for Rewind {
+    fn wants(&self, _: u64) -> bool {
+        false
+    }
+
+    fn rewind(&self) -> Option<Duration> {
+        Some(Duration::from_secs(self.0))
+    }
+}
+
+/// A holder to which a change set comes each second.
+pub(super) struct Holder {
+    pub(super) root: tempfile::TempDir,
+    pub(super) primary: Primary,
+    pub(super) store: ReplicaStore,
+    pub(super) now: u64,
+    rewind: u64,
+}
+
+impl Holder {
+    pub(super) fn new(rewind: u64, seed: u64) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let mut primary = Primary::new(&root.path().join("scratch"), &[400_000, 70_001], seed);
+        primary.every = u64::MAX;
+        let store = ReplicaStore::open_wanted(&root.path().join("a"), VM, Arc::new(Rewind(rewind))).unwrap();
+        Self { root, primary, store, now: 0, rewind }
+    }
+
+    pub(super) fn send(&mut self) -> Result<(), Refusal> {
+        let state = self.store.admit(&epochs(), &self.primary.specs(), &[])?;
+        let (set, extents) = faults::outside(|| self.primary.next_set(state.newest));
+        self.now += 1000;
+        self.store.date(set.tip, UnixMillis(self.now));
+        stage(&mut self.store, &set, &extents)?;
+        self.store.commit().map(drop)
+    }
+
+    pub(super) fn cycles(&mut self, count: usize) {
+        for _ in 0..count {
+            self.primary.write();
+            self.primary.disks[0].1[self.primary.sequence as usize] ^= 1;
+            self.send().unwrap();
+            assert_eq!(self.store.fault(), None);
+        }
+    }
+
+    pub(super) fn open(&mut self, folder: &Path) {
+        self.store = ReplicaStore::open(&self.root.path().join("none"), VM).unwrap();
+        self.store = ReplicaStore::open_wanted(folder, VM, Arc::new(Rewind(self.rewind))).unwrap();
+    }
+
+    pub(super) fn reopen(&mut self) {
+        self.open(&PathBuf::from(self.store.folder()));
+    }
+
+    pub(super) fn figures(&self, rows: u16) -> TrailFigures {
+        let all = Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows };
+        self.store.trail().figures(all, &self.store.sound_points(), 3000)
+    }
+
+    pub(super) fn ticks(&self) -> Vec<u64> {
+        self.figures(ROWS_MAX).rows.iter().map(|row| row.sequence).collect()
+    }
+
+    fn gaps(&self) -> Vec<(u64, u64, bool)> {
+        self.figures(0).gaps.iter().map(|gap| (gap.from.0 / 1000, gap.to.0 / 1000, gap.is_damage)).collect()
+    }
+
+    pub(super) fn make(&mut self, tick: u64) -> Result<(), Refusal> {
+        let Some(replay) = self.store.begin_replay(tick)? else { return Ok(()) };
+        self.store.list_replayed(replay.run()?)
+    }
+
+    /// Makes each of `ticks`, and holds it and all other points against what was sent.
+    pub(super) fn check(&mut self, ticks: impl IntoIterator<Item = u64>) {
+        for tick in ticks {
+            self.make(tick).unwrap();
+            assert!(listed(&self.store).contains(&tick));
+            check_points(&self.store, &self.primary.history);
+        }
+    }
+
+    /// Moves the replica to the other of two folders while `cycles` come. Returns the logs that were asked for.
+    pub(super) fn move_away(&mut self, cycles: usize) -> usize {
+        let to = self.root.path().join(if self.store.folder().ends_with("a") { "b" } else { "a" });
+        let (mut source, mut logs) = (self.store.copy_source(false).unwrap(), 0);
+        let mut import = Import::begin(&to, VM, source.listing().clone()).unwrap();
+        self.cycles(cycles);
+        for is_last in [false, true] {
+            if is_last {
+                source = self.store.copy_source(true).unwrap();
+                import.again(source.listing().clone()).unwrap();
+            }
+            let mut has_more = true;
+            while has_more {
+                while let Some(step) = import.next_step() {
+                    logs += usize::from(copying::is_log(&step.file) && step.offset == 0);
+                    import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+                }
+                has_more = import.next_logs().unwrap();
+            }
+        }
+        assert_eq!(import.finish().unwrap(), [0; 0]);
+        let before = self.figures(ROWS_MAX).rows;
+        drop(source);
+        self.open(&to);
+        assert_eq!(self.figures(ROWS_MAX).rows, before, "the copy has the same ticks, with the same dates");
+        logs
+    }
+
+    fn spoil(&self, file: &str, from_end: u64) {
+        let path = self.store.folder().join(file);
+        durable::set_read_only(&path, false).unwrap();
+        let file = fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(b"rot", file.metadata().unwrap().len() - from_end).unwrap();
+    }
+
+    fn read_back(&mut self) {
+        while self.store.read_back_at() != Some(UnixMillis(self.now)) {
+            self.store.read_back_slice(UnixMillis(self.now), 20_000).unwrap();
+        }
+    }
+}
+
+#[test]
+fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
+    let mut holder = Holder::new(3600, 1);
+    holder.cycles(5);
+    (0..4).for_each(|_| holder.send().unwrap());
+    holder.cycles(2);
+    assert_eq!((listed(&holder.store), holder.ticks()), (vec![1, 11], Vec::from_iter(1..=11)));
+    assert_eq!(fs::read_dir(holder.store.trail().legs[0].path(leg::LOGS)).unwrap().count(), 6);
+    let before = |ms| holder.store.trail().before(UnixMillis(ms), &holder.store.sound_points());
+    assert_eq!([999, 3999, 4000].map(|ms| before(ms).map(|tick| tick.tip.sequence)), [None, Some(3), Some(4)]);
+    let grouped = holder.figures(3).rows;
+    assert_eq!(Vec::from_iter(grouped.iter().map(|row| (row.sequence, row.ticks))), [(4, 4), (8, 4), (11, 3)]);
+    assert_eq!(grouped[1].bytes, holder.figures(11).rows[4].bytes);
+
+    let depth = |store: &ReplicaStore| {
+        chain::chain(store.layout(), &store.manifest().newest().unwrap().disks[0].file).unwrap().len()
+    };
+    let before = depth(&holder.store);
+    holder.check(1..=11);
+    assert!(depth(&holder.store) <= before && listed(&holder.store).len() <= 6);
+    holder.cycles(1);
+    assert_eq!(listed(&holder.store), [1, 12]);
+    assert!(!fs::read_dir(holder.store.folder()).unwrap().any(|file| format!("{file:?}").contains(TICK)));
+}
+
+#[test]
+fn a_trail_reaches_as_far_as_it_is_set_with_few_points_and_goes_when_it_is_turned_off() {
+    let mut holder = Holder::new(16, 2);
+    holder.primary.every = 1;
+    for sent in 1..=40_u64 {
+        holder.cycles(1);
+        let first = holder.ticks()[0];
+        assert!((sent.saturating_sub(18)..=sent.saturating_sub(16).max(1)).contains(&first), "{first} after {sent}");
+        assert!(listed(&holder.store).len() <= 10);
+    }
+    assert_eq!((holder.gaps(), holder.store.trail().cut_at()), (Vec::new(), None));
+    holder.rewind = 0;
+    holder.reopen();
+    holder.cycles(1);
+    assert_eq!((holder.ticks(), listed(&holder.store)), (Vec::new(), vec![41]));
+}
+
+#[test]
+fn gaps_are_shown_and_a_primary_that_makes_many_loses_only_those_between() {
+    let mut holder = Holder::new(3600, 3);
+    holder.cycles(3);
+    holder.now += 60_000;
+    holder.cycles(2);
+    for round in 0..15 {
+        holder.primary.disks.truncate(2);
+        holder.primary.disks.push((format!("x{round}").parse().unwrap(), vec![7; 65_536 + 512 * round]));
+        holder.cycles(1);
+    }
+    assert_eq!(holder.gaps()[..2], [(3, 64, false), (65, 66, false)]);
+    assert!(listed(&holder.store).len() <= 12 && holder.store.trail().cut_at().is_some());
+    holder.check([2, 5]);
+}
+
+#[test]
+fn damage_ends_the_ticks_up_to_the_next_point_whoever_finds_it() {
+    let (log, records) = (format!("{}/3", leg::name(1, leg::LOGS)), leg::name(1, leg::TICKS));
+    for finder in ["replay", "read back", "record"] {
+        let mut holder = Holder::new(3600, 4);
+        holder.store.set_recovery_points(4).unwrap();
+        holder.primary.every = 5;
+        holder.cycles(8);
+        match finder {
+            "record" => holder.spoil(&records, 6 * RECORD_BYTES as u64),
+            _ => holder.spoil(&log, 70),
+        }
+        match finder {
+            "replay" => assert!(holder.make(4).unwrap_err().message.contains("logs/3")),
+            _ => holder.read_back(),
+        }
+        assert_eq!((holder.ticks(), holder.gaps()), (vec![1, 2, 5, 6, 7, 8], vec![(2, 5, true)]), "{finder}");
+        assert_eq!(holder.store.trail().legs[0].damaged().len(), 1, "{finder}");
+        assert_eq!(holder.make(4).unwrap_err().code, "damaged");
+        holder.move_away(0);
+        holder.check([2, 6]);
+    }
+}
+
+#[test]
+fn a_tick_that_does_not_get_its_root_is_no_point() {
+    let mut holder = Holder::new(3600, 5);
+    for _ in 0..3 {
+        holder.primary.disks[0].1[0] ^= 1;
+        holder.send().unwrap();
+    }
+    let path = holder.store.folder().join(&holder.store.manifest().points[0].disks[0].file);
+    durable::set_read_only(&path, false).unwrap();
+    crate::folder::base::Base::open(&path, 400_000).unwrap().write(9000, b"rot").unwrap();
+    assert_eq!(holder.make(2).expect_err("it is listed").code, "damaged");
+}
+
+#[test]
+fn a_tick_in_use_outlasts_its_trail_and_harms_no_later_point() {
+    let mut holder = Holder::new(3600, 6);
+    holder.cycles(5);
+    holder.make(3).unwrap();
+    let tested = holder.store.pin(Some(3)).unwrap();
+    holder.store.trail().legs[0].give_way(UnixMillis(holder.now)).unwrap();
+    holder.send().unwrap();
+    assert_eq!(holder.store.fault(), None, "later points have lost their base");
+    holder.cycles(6);
+    assert_eq!(listed(&holder.store), [3, 6, 12]);
+    holder.check([3]);
+    drop(tested);
+    holder.cycles(1);
+    let oldest = &holder.store.manifest().points[0];
+    assert_eq!((oldest.sequence, chain::chain(holder.store.layout(), &oldest.disks[0].file).unwrap().len()), (6, 1));
+    holder.check([8]);
+}
+
+#[test]
+fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
+    let mut holder = Holder::new(3600, 7);
+    holder.store.set_recovery_points(2).unwrap();
+    holder.primary.every = 3;
+    holder.cycles(7);
+    holder.make(5).unwrap();
+    let _run = holder.store.pin(Some(5)).unwrap();
+    holder.cycles(1);
+    assert_eq!(listed(&holder.store), [1, 3, 5, 6, 8]);
+    holder.store.retain_only(5).unwrap();
+    holder.check([2, 7]);
+}
+
+#[test]
+fn a_move_carries_the_trail_and_a_node_that_returns_fetches_only_what_it_lacks() {
+    let mut holder = Holder::new(3600, 8);
+    holder.cycles(6);
+    assert_eq!(holder.move_away(2), 7);
+    holder.cycles(3);
+    assert_eq!(holder.move_away(0), 3);
+    holder.check(1..=11);
+}
+
+#[test]
+fn every_step_fails_and_every_tick_restores() {
+    let prepared = || {
+        let mut holder = Holder::new(u64::from(u32::MAX) << 8, 9);
+        holder.cycles(3);
+        holder.primary.write();
+        holder
+    };
+    let act = |holder: &mut Holder, at| {
+        faults::fail_from(at, 28);
+        _ = holder.send();
+        _ = holder.make(2);
+        faults::names()
+    };
+    let steps = act(&mut prepared(), None);
+    let first = steps.iter().position(|step| step == "link log").unwrap() - 2;
+    let is_long = std::env::var_os("LANDFALL_LONG").is_some();
+    for at in (first..steps.len()).filter(|at| is_long || *at < first + 8 || !steps[first..*at].contains(&steps[*at])) {
+        let mut holder = prepared();
+        act(&mut holder, Some(at as u64));
+        faults::fail_from(None, 0);
+        holder.reopen();
+        holder.cycles(1);
+        assert_eq!(holder.ticks(), [1, 2, 3, 4, 5], "{}", steps[at]);
+        holder.check([2, 4]);
+    }
+}
+
+proptest! {
+    #[test]
+    fn whatever_the_records_hold_they_are_listed_without_a_panic(
+        records in prop::collection::vec((prop::array::uniform7(prop_oneof![0_u64..3, any::<u64>()]), any::<bool>()), 0..6),
+        torn in 0..RECORD_BYTES,
+    ) {
+        let (folder, mut bytes, mut sound) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
+        for (mut numbers, is_checked) in records {
+            numbers[3] %= 4;
+            let mut record = [numbers.map(u64::to_le_bytes).as_flattened(), &[0; 32]].concat();
+            record.extend((u64::from(crc32fast::hash(&record)) + u64::from(!is_checked)).to_le_bytes());
+            if let Some(tick) = Tick::decode(record.first_chunk().unwrap()) {
+                prop_assert!(is_checked && tick.encode() == record[..]);
+                sound.push(tick.tip);
+            }
+            bytes.extend(record);
+        }
+        fs::write(folder.path().join(leg::name(1, leg::TICKS)), [bytes, vec![1; torn]].concat()).unwrap();
+        let all = Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: 2 };
+        let figures = Trail::of(folder.path()).figures(all, &sound, 1);
+        sound.dedup();
+        prop_assert_eq!(figures.ticks, sound.len() as u64);
+    }
+}

@@ -1,0 +1,151 @@
+//! Writes the differences to an older point into a VM's own images, from a log that has all of them. Everything blocks.
+//!
+//! Only the blocks that change are read. The sender's indexes stand for the others, as they do in every cycle.
+
+use std::ops::Range;
+use std::path::Path;
+
+use landfall_proto::id::Root;
+use landfall_proto::message::data::{Content, Extent};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::change_set::ChangeSetReader;
+use super::qemu::Writable;
+use super::regions::REGION_BYTES;
+use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::unchanged::{Volumes, uncache};
+use super::{HashIndex, Image, Readable, extent, links};
+use crate::evidence::{self, Data, ONLY_COPY, Uses};
+
+const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
+
+/// One disk of a restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredDisk {
+    /// Its place among the disks of the log.
+    pub number: u16,
+    /// Its image.
+    pub image: Image,
+    /// The root of what that holds.
+    pub from: Root,
+    /// The root of what it is to hold.
+    pub to: Root,
+    /// The size of that. What the disk has grown by since stays as it is.
+    pub bytes: u64,
+}
+
+/// The root of the first `bytes` of a disk that has an `index`, with other hashes for some blocks.
+struct Patched<'a> {
+    index: &'a HashIndex,
+    bytes: u64,
+    merger: Merger,
+}
+
+impl Patched<'_> {
+    /// The blocks before `end` that have no hash yet are as in the index.
+    fn keep_until(&mut self, end: u64) -> Result<(), Refusal> {
+        while let next = self.merger.pushed()
+            && next < end
+        {
+            let regions = ((end - next) / REGION_BLOCKS).min(4096);
+            // The hash of a whole disk is finished differently.
+            if regions > 0 && next.is_multiple_of(REGION_BLOCKS) && self.bytes > REGION_BYTES {
+                let hashes = self.index.node_hashes(REGION_BYTES, next / REGION_BLOCKS, regions as u32)?;
+                hashes.into_iter().for_each(|hash| self.merger.push_subtree(hash, REGION_BLOCKS));
+            } else {
+                let hashes = self.index.read(next, end.min((next + 1).next_multiple_of(REGION_BLOCKS)) - next)?;
+                hashes.into_iter().for_each(|hash| self.merger.push(hash));
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<Option<Hash>, Refusal> {
+        self.keep_until(tree::node_count(self.bytes, BLOCK_BYTES))?;
+        Ok(self.merger.finish(true))
+    }
+}
+
+fn read(disk: &Writable, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
+    let mut data = vec![0; (range.end - range.start) as usize];
+    disk.read_at(range.start, &mut data).map(|()| data)
+}
+
+impl RestoredDisk {
+    fn refused(&self, code: &str, why: &str) -> Refusal {
+        Refusal::new(Class::Refused, code, format!("the image {} {why}", quoted(&self.image.path.to_string_lossy())))
+    }
+
+    /// Hands its extents in the `log` to `each`. Another site has sent them, so they are held to the disk and its order.
+    fn each_extent(&self, log: &Path, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
+        let (mut log, mut order) = (ChangeSetReader::open_sealed(log)?, extent::Order::default());
+        let (mut next, sizes) = (log.first_of(self.number)?, vec![self.bytes; usize::from(self.number) + 1]);
+        while let Some(extent) = next.filter(|extent| extent.disk == self.number) {
+            extent::check_place(&extent, &sizes)?;
+            order.check(&extent)?;
+            if extent::length(&extent) > LEAF_BYTES {
+                return Err(self.refused("root_mismatch", "would get an extent that is too long"));
+            }
+            each(&extent)?;
+            next = log.next_extent()?;
+        }
+        Ok(())
+    }
+
+    /// Refuses unless the point of `index` has every block that the `log` overwrites (R15), and the result has its root.
+    pub fn check(&self, log: &Path, index: &HashIndex, volumes: &Volumes) -> Result<(), Refusal> {
+        let changed = || self.refused(ONLY_COPY, "has blocks that its newest recovery point lacks");
+        uncache(&self.image.path)?;
+        let disk = Writable::open(&self.image, volumes)?;
+        if index.root() != Some(self.from) || index.disk_bytes() != disk.bytes() || disk.bytes() < self.bytes {
+            return Err(changed());
+        }
+        let mut result = Patched { index, bytes: self.bytes, merger: Merger::default() };
+        self.each_extent(log, |extent| {
+            let (first, end) = extent::block_range(extent);
+            let old = read(&disk, extent.offset..disk.bytes().min(end * BLOCK_BYTES))?;
+            let hash = |(block, data): (u64, &[u8])| tree::data_hash(disk.bytes(), block * BLOCK_BYTES, data);
+            let is_kept = (first..).zip(old.chunks(BLOCK_BYTES as usize)).map(hash).eq(index.read(first, end - first)?);
+            if !is_kept && !planted::is(Bug::RestoredWithoutPoint) {
+                return Err(changed());
+            }
+            result.keep_until(first)?;
+            (first..end).for_each(|block| result.merger.push(extent::block_hash(extent, self.bytes, block)));
+            Ok(())
+        })?;
+        match result.finish()? == Some(self.to.0) {
+            true => Ok(()),
+            false => Err(self.refused("root_mismatch", "would not hold the point with the differences that have come")),
+        }
+    }
+
+    /// Writes the `log` into an image that has passed [`RestoredDisk::check`] and has been barred since, and reads it back.
+    /// Repeating it after a crash gives the same. `progress` gets how far into the disk it is.
+    pub fn write(&self, log: &Path, uses: &Uses, volumes: &Volumes, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
+        let kept = Data::Copied { is_unchanged: true, is_held: true };
+        let files = links::written(&self.image.path)?.into_iter().map(|file| (file, kept));
+        let evidence = evidence::decide(files.collect(), uses)?;
+        let disk = Writable::open(&self.image, volumes)?;
+        self.each_extent(log, |extent| {
+            progress(extent.offset);
+            let data = if let Content::Data(data, _) = &extent.content { Some(&data[..]) } else { None };
+            disk.write_at(&evidence, extent.offset, extent::length(extent), data)
+        })?;
+        disk.flush()?;
+        // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
+        drop(disk);
+        uncache(&self.image.path)?;
+        let disk = Writable::open(&self.image, volumes)?;
+        self.each_extent(log, |extent| {
+            let found = read(&disk, extent.offset..extent.offset + extent::length(extent))?;
+            match &extent.content {
+                Content::Data(data, _) if *data == found => Ok(()),
+                Content::Zero(_) if tree::is_zero(&found) => Ok(()),
+                _ => Err(self.refused("old_image_unusable", "does not give back what was written into it")),
+            }
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! Sends a primary the differences between two points of its own VM, for a restore.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::alpn::Alpn;
+use landfall_proto::frame::{self, FrameError};
+use landfall_proto::id::{Fingerprint, Fqdn};
+use landfall_proto::message::data::DataRequest;
+use landfall_proto::message::rewind::{FetchAnswer, FetchHello};
+use landfall_proto::model::PointName;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::changes::changes;
+use landfall_replica::image::tree::MAX_DISKS;
+use landfall_replica::pack::{Carried, Packer};
+use quinn::SendStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::{FRAMES_AHEAD, Receiver};
+use crate::node::blocking::blocking;
+use crate::node::{assignment, peers};
+
+/// How long the primary may take no frame. Both points are pinned meanwhile.
+const STALL: Duration = Duration::from_secs(60);
+
+impl Receiver {
+    pub(super) async fn serve_fetch(
+        &self,
+        (primary, key): (&Fqdn, Fingerprint),
+        hello: FetchHello,
+        mut send: SendStream,
+    ) -> Result<(), FrameError> {
+        let (most, (found, mut answers)) = (Alpn::Data.frame_max(), mpsc::channel(FRAMES_AHEAD));
+        let reading = async move {
+            if let Err(refusal) = self.read_changes((primary, key), hello, found.clone()).await {
+                _ = found.send(FetchAnswer::Refused(refusal)).await;
+            }
+        };
+        let writing = async move {
+            while let Some(answer) = answers.recv().await {
+                timeout(STALL, frame::send(&mut send, &answer, most)).await.unwrap_or(Err(FrameError::Late(STALL)))?;
+            }
+            drop(send.finish());
+            Ok(())
+        };
+        tokio::join!(reading, writing).1
+    }
+
+    async fn read_changes(
+        &self,
+        (primary, key): (&Fqdn, Fingerprint),
+        FetchHello { vm, from, to, disks, resume_at }: FetchHello,
+        found: mpsc::Sender<FetchAnswer>,
+    ) -> Result<(), Refusal> {
+        peers::outdated(&self.node, primary).map_or(Ok(()), Err)?;
+        let state = self.node.state();
+        let replica = assignment::replica_to_read(&state, primary, vm)?;
+        if !replica.in_sync.contains(&self.node.me) || assignment::cluster_of(&state, primary, &key).is_none() {
+            return Err(Refusal::not_found("replica", &vm.to_string()));
+        }
+        if disks.len() > MAX_DISKS {
+            return Err(Refusal::invalid("disks", &disks.len().to_string(), "name each disk of the VM once"));
+        }
+        // One session a VM, of either kind: its sender rests during a restore.
+        let (replaced, reading) = (self.begin_session(vm), self.replicas.read(vm));
+        let store = self.replicas.store(replica).await?.lock_owned().await;
+        let pin = |point: PointName| match store.pin(Some(point.sequence))? {
+            pinned if pinned.entry().root == point.root => Ok(pinned),
+            _ => Err(Refusal::not_found("point", &point.sequence.to_string())),
+        };
+        let (old, new) = (pin(from)?, pin(to)?);
+        drop(store);
+        let message = format!("{primary} fetches point {} of {}, to restore it", to.sequence, replica.vm.name);
+        self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        let mut packer = Packer::new(state.resolved_settings().compression);
+        blocking(move || {
+            let (_reading, mut extents) = (reading, 0);
+            let send = |answer| {
+                let is_newest = !*replaced.borrow();
+                let sent = (is_newest && found.blocking_send(answer).is_ok()).then_some(());
+                sent.ok_or_else(|| Refusal::new(Class::Unreachable, "copy_broken", "another session has begun"))
+            };
+            changes(&old, &new, &disks, &mut |extent| {
+                extents += u64::from(extent.is_some());
+                match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
+                    Some(Some(Carried::Plain(extent))) => send(FetchAnswer::Part(DataRequest::Extent(extent))),
+                    Some(Some(Carried::Packed(packed))) => send(FetchAnswer::Part(DataRequest::ExtentPacked(packed))),
+                    Some(None) => Ok(()),
+                    None => send(FetchAnswer::Working),
+                }
+            })?;
+            send(FetchAnswer::Part(DataRequest::End { extents }))
+        })
+        .await
+    }
+}

@@ -1,0 +1,57 @@
+//! Asks the site of a VM's replica about that VM's past.
+
+use std::time::Duration;
+
+use landfall_proto::id::Root;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
+use landfall_proto::model::{DiskSpec, Primary};
+use landfall_proto::{Class, Refusal};
+use tokio::time::sleep;
+
+use super::answers::mismatched;
+use super::{Node, peers, question};
+
+/// How long one answer may take.
+pub const DEADLINE: Duration = Duration::from_secs(10);
+/// The pause before a point that is being made is asked for again. The holder waits longer itself.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// A point, and its disks with their roots.
+pub type Made = (Point, Vec<(DiskSpec, Root)>);
+
+pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
+    let (state, to) = (node.state(), &primary.to);
+    let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+    if peer.list.level.0 < Level(5) {
+        return Err(Refusal::new(Class::Refused, "older_version", format!("{to} has nodes that are too old for this"))
+            .remedy("upgrade them; `landfall cluster status` there shows them"));
+    }
+    let question = question::site(SiteRequest::Rewind(Form, primary.vm.id, asked));
+    let silent = |why: Refusal| {
+        let message = format!("{to}, which has the VM's points, does not answer: {}", why.message);
+        Refusal { message, ..why }.remedy("repeat this once that site is back; `landfall status` shows when")
+    };
+    match peers::first_answer_within(node, peer, &question, DEADLINE).await.map_err(silent)?? {
+        SiteAnswer::Rewind(_, answer) => Ok(answer),
+        _ => Err(mismatched(to.as_str())),
+    }
+}
+
+/// Has whoever `ask` reaches make a point, and waits for it.
+pub async fn made<F>(which: Which, ask: impl Fn(RewindRequest) -> F) -> Result<Made, Refusal>
+where
+    F: Future<Output = Result<RewindAnswer, Refusal>>,
+{
+    loop {
+        match ask(RewindRequest::Make(which)).await? {
+            RewindAnswer::Making => sleep(PAUSE).await,
+            RewindAnswer::Point(point, disks) if !matches!(which, Which::Number(asked) if asked != point.sequence) => {
+                return Ok((point, disks));
+            }
+            _ => return Err(mismatched("the holder")),
+        }
+    }
+}

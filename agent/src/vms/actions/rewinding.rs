@@ -1,0 +1,185 @@
+//! The past of a VM, asked at either site: its trail, making a point of a tick, and labelled points.
+
+use std::time::Duration;
+
+use landfall_api::shapes::point::PointStatus;
+use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailQuery, TrailStatus};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{Command, Label, Primary, SiteChange};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::check_room_for_label;
+
+use super::points::{EXPORT_DEADLINE, resolve_any};
+use crate::decide::keep::dating::name_of;
+use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
+use crate::node::answers::mismatched;
+use crate::node::levels::known_everywhere;
+use crate::node::{assignment, question, rewind};
+use crate::vms::parts::Parts;
+use crate::vms::peer::release;
+use crate::vms::status::census::resolve;
+use crate::vms::status::history;
+
+/// How long a node may take for a plan: its VM service looks at every VM.
+const PLAN_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Answers a member.
+pub(crate) async fn here(parts: &Parts, vm: VmId, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
+    Ok(match asked {
+        RewindRequest::List(window) => RewindAnswer::Listing(Box::new(parts.replicas.list_trail(vm, window).await?)),
+        RewindRequest::Make(which) => parts.replicas.make_point(vm, which).await?,
+        RewindRequest::Find(time) => RewindAnswer::Point(parts.replicas.tick_before(vm, time).await?, Vec::new()),
+        RewindRequest::Label(label) => label_newest(parts, vm, label).await.map(|()| RewindAnswer::Done)?,
+        RewindRequest::Plan(disks) => RewindAnswer::Notes(parts.failover.plan_restore(vm, &disks).await?),
+        RewindRequest::Create(text, seconds) => {
+            let (state, taken) = (parts.node.state(), parts.senders.point_now(vm, true).await?);
+            let primary = sent(&state, vm, "point create")?;
+            parts.senders.label(primary, &taken, (text, false), seconds.saturating_mul(1000)).await?;
+            RewindAnswer::Point(taken.point, Vec::new())
+        }
+        _ => return Err(Refusal::invalid("request", "unknown", "upgrade this node")),
+    })
+}
+
+/// Answers the site `from`, which may only read and label the points of a VM that it sends.
+pub(crate) async fn for_primary(
+    parts: &Parts,
+    from: &Fqdn,
+    vm: VmId,
+    asked: RewindRequest,
+) -> Result<RewindAnswer, Refusal> {
+    let holder = assignment::replica_to_read(&parts.node.state(), from, vm)?.holder;
+    match asked {
+        RewindRequest::List(_) | RewindRequest::Make(_) | RewindRequest::Label(_) => {
+            ask(parts, holder, vm, asked).await
+        }
+        _ => Err(Refusal::new(Class::Refused, "not_allowed", "only members of the cluster may send this request")),
+    }
+}
+
+/// Asks a node of this cluster, which may be this one.
+pub(crate) async fn ask(
+    parts: &Parts,
+    member: MemberId,
+    vm: VmId,
+    asked: RewindRequest,
+) -> Result<RewindAnswer, Refusal> {
+    if member == parts.node.me {
+        return Box::pin(here(parts, vm, asked)).await;
+    }
+    let deadline = match asked {
+        RewindRequest::Create(..) => EXPORT_DEADLINE,
+        RewindRequest::Plan(_) => PLAN_DEADLINE,
+        _ => rewind::DEADLINE / 2,
+    };
+    let question = question::member(MemberRequest::Rewind(Form, vm, asked));
+    match question.ask_member(&parts.node, member, deadline, "node_unreachable").await? {
+        MemberAnswer::Rewind(_, answer) => Ok(answer),
+        _ => Err(mismatched("its node")),
+    }
+}
+
+async fn label_newest(parts: &Parts, vm: VmId, label: Label) -> Result<(), Refusal> {
+    // Held until the commit: the next change set would take the place of this point.
+    let store = parts.replicas.store(&parts.replicas.history(vm).await?).await?.lock_owned().await;
+    if store.points().last().map(name_of) != Some(label.point) {
+        let message = format!("point {} is no longer the newest", label.point.sequence);
+        return Err(Refusal::new(Class::Failed, "not_sent", message).remedy("repeat the command"));
+    }
+    let until = UnixMillis(parts.node.outside.clock.wall().0.saturating_add(label.until.0));
+    let change = SiteChange::Label(Form, vm, Label { until, ..label });
+    parts.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+}
+
+/// The primary of `vm`, for a `command` that is typed at the VM's own site.
+pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a Primary, Refusal> {
+    let record = state.vm(vm);
+    record.primary.ok_or_else(|| match record.replica {
+        Some(replica) if record.is_failed_over() => {
+            let message = format!("{} is failed over to this site, and has no replica", replica.vm.name);
+            Refusal::new(Class::Refused, "failed_over", message).remedy(format!(
+                "`landfall failover unplanned {vm} --before TIME --force` starts it from an older point"
+            ))
+        }
+        Some(replica) => {
+            Refusal::new(Class::Refused, "vm_is_replica", format!("{} is a replica in this cluster", replica.vm.name))
+                .remedy(format!("type `landfall {command}` at {}, which runs it", replica.primary))
+        }
+        None => Refusal::new(Class::NotFound, "not_replicated", format!("VM {vm} is not replicated"))
+            .remedy("protect it first: `landfall site protect`"),
+    })
+}
+
+fn listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
+    if let RewindAnswer::Listing(listing) = answer { Ok(*listing) } else { Err(mismatched("the holder")) }
+}
+
+/// Refuses a point for whose label the other site has no room, before the VM notices anything.
+pub(crate) async fn check_label(parts: &Parts, primary: &Primary, undoes: bool) -> Result<(), Refusal> {
+    let nothing = Window { from: UnixMillis(0), to: UnixMillis(0), rows: 0 };
+    let there = listing(rewind::ask(&parts.node, primary, RewindRequest::List(nothing)).await?)?;
+    check_room_for_label(primary.vm.id, &there.labels, undoes)
+}
+
+/// The node of this site that has the points of `vm`, and these.
+async fn keeper(parts: &Parts, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
+    let state = parts.node.state();
+    if let Some(replica) = state.replicas.get(&vm) {
+        return Ok((replica.holder, release::holder_of(parts, &state, replica).await?.points));
+    }
+    let former = history::former(parts, vm).await.into_iter().next();
+    former.map(|(former, points)| (former.holder, points)).ok_or_else(|| no_replica(vm))
+}
+
+/// The trail of a VM. The site that sends it shows that of the other one.
+pub async fn trail(parts: &Parts, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
+    known_everywhere(&parts.node, "a trail", HISTORY_SINCE)?;
+    let (vm, state, asked) = (resolve_any(parts, vm).await?, parts.node.state(), RewindRequest::List(query.window()?));
+    let (site, answer) = match state.primaries.get(&vm) {
+        Some(primary) => (Some(primary.to.clone()), rewind::ask(&parts.node, primary, asked).await?),
+        None => (None, ask(parts, keeper(parts, vm).await?.0, vm, asked).await?),
+    };
+    Ok(TrailStatus::of(vm, site, listing(answer)?))
+}
+
+/// Makes a point at this site, which stays for some minutes.
+pub async fn make(parts: &Parts, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
+    known_everywhere(&parts.node, "--before for one VM", HISTORY_SINCE)?;
+    let (which, vm) = (choice.which()?, resolve_any(parts, vm).await?);
+    let (member, _) = keeper(parts, vm).await?;
+    Ok(rewind::made(which, |asked| ask(parts, member, vm, asked)).await?.0.into())
+}
+
+/// Makes a point of the number `asked`, if that is a tick. What else is wrong with it, the caller finds and words.
+pub(crate) async fn make_if_tick(parts: &Parts, vm: VmId, asked: Option<u64>) -> Result<(), Refusal> {
+    let Some(number) = asked.filter(|_| parts.node.state().rewind_span().is_some()) else { return Ok(()) };
+    let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
+    let Some((member, _)) = keeper(parts, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
+    match rewind::made(Which::Number(number), |asked| ask(parts, member, vm, asked)).await {
+        Err(refusal) if refusal.class != Class::NotFound => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+/// `point create`.
+pub async fn create(parts: &Parts, vm: &VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
+    known_everywhere(&parts.node, "`point create`", HISTORY_SINCE)?;
+    let (vm, state) = (resolve(&parts.node, vm).await?, parts.node.state());
+    let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
+    Label::check(&text, seconds)?;
+    if seconds == 0 {
+        return Err(Refusal::invalid("keep", "0s", "give a time such as 2h or 30d"));
+    }
+    let primary = sent(&state, vm, "point create")?;
+    check_label(parts, primary, false).await?;
+    match ask(parts, primary.sender.unwrap_or(parts.node.me), vm, RewindRequest::Create(text, seconds)).await? {
+        RewindAnswer::Point(point, _) => Ok(point.into()),
+        _ => Err(mismatched("its node")),
+    }
+}

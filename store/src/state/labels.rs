@@ -1,0 +1,67 @@
+//! What a site keeps for going back: labelled points, which operators or restores ask for, and the length of its trails.
+
+use std::time::Duration;
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Label, PointName};
+use landfall_proto::{Class, Refusal};
+
+use super::{Entry, SiteState, State};
+use crate::settings::value::parse_span;
+
+/// The most labelled points of a VM. Each makes its chains one file deeper.
+const LABELS: usize = 8;
+/// The most of them that operators have asked for: the rest is left to restores.
+const ASKED: usize = 5;
+
+/// Refuses one more label beside the `labels` of `vm`. None is displaced: it may be the only way back.
+pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
+    let asked = || labels.iter().filter(|label| !label.undoes);
+    let (count, first) = match labels.len() {
+        _ if !undoes && asked().count() >= ASKED => (ASKED, asked().next()),
+        LABELS.. => (LABELS, labels.first()),
+        _ => return Ok(()),
+    };
+    let oldest = first.map_or(0, |label| label.point.sequence);
+    let message = format!("the VM has {count} labelled points already; the oldest is point {oldest}");
+    Err(Refusal::new(Class::Refused, "too_many_labels", message).remedy(format!(
+        "`landfall point list {vm}` shows them; remove one at the replica's site: `landfall point remove {vm} --point N`"
+    )))
+}
+
+impl SiteState {
+    /// The labels of `vm` that have not expired, oldest first.
+    pub fn labels_of(&self, vm: VmId, now: UnixMillis) -> impl Iterator<Item = &Label> {
+        self.labels.get(&vm).into_iter().flatten().filter(move |label| now < label.until)
+    }
+
+    pub(super) fn unlabel(&mut self, vm: VmId, points: &[PointName]) {
+        if let Some(labels) = self.labels.edit(&vm) {
+            labels.retain(|label| !points.contains(&label.point));
+        }
+    }
+}
+
+impl State {
+    /// The setting `rewind`.
+    pub fn rewind_span(&self) -> Option<Duration> {
+        parse_span(self.settings_values().get("rewind")?)
+    }
+
+    pub(super) fn label(&mut self, entry: Entry, vm: VmId, label: &Label) -> Result<(), Refusal> {
+        self.require_replica(vm)?;
+        Label::check(&label.text, label.until.0.saturating_sub(entry.at.0) / 1000)?;
+        let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
+        // A restore that is interrupted labels the same content again.
+        let is_same = |old: &Label| {
+            let is_again = old.point == label.point || (label.undoes && old.point.root == label.point.root);
+            is_again && old.text == label.text
+        };
+        let until = labels.iter().filter(|old| is_same(old)).map(|old| old.until).fold(label.until, Ord::max);
+        labels.retain(|old| !is_same(old));
+        check_room_for_label(vm, &labels, label.undoes)?;
+        labels.push(Label { until, ..label.clone() });
+        self.site.labels.put(vm, labels);
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+use landfall_proto::id::{Root, SenderEpoch, UnixMillis};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Boot, Command, FailoverStep, Label, PointName, PromotionId, RunOptions, SiteChange};
+
+use super::super::fixture::{Bench, cap, vm};
+use super::*;
+
+fn site(change: SiteChange) -> Command {
+    Command::Site(Form, Box::new(change))
+}
+
+fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command {
+    site(SiteChange::Begin(Box::new(SiteRun {
+        token: PromotionId(token),
+        goal,
+        peer: cap('p'),
+        arrives: true,
+        by: String::new(),
+        options: RunOptions::default(),
+        begun_at: UnixMillis(0),
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: vec![RunVm {
+            vm: vm(number).id,
+            name: vm(number).name,
+            boot: Boot::default(),
+            progress: progress.clone(),
+        }],
+        findings: None,
+    })))
+}
+
+#[test]
+fn a_restore_is_cancelled_until_its_first_write_and_nothing_half_written_runs_or_is_sent() {
+    use RunStep::{Released, Starting, Stopped, Stopping, Waiting};
+    let ((mut bench, [sender, other, _]), id) = (Bench::ready(), vm(1).id);
+    bench.state.level = Level(5);
+    bench.enable(1);
+    bench.ok(bench.claims(1, sender, SenderEpoch::default(), false));
+    bench.acknowledged(2, other, &[]);
+    let first = Progress { node: bench.state.members.get(&sender).map(|one| one.node.clone()), ..Progress::default() };
+    let step = |by, run, from, step| {
+        site(SiteChange::Restored(Form, by, run, from, Progress { step, ..first.clone() }.into()))
+    };
+    assert!(bench.run(begin(Goal::Restore, 9, 2, &first)).is_err(), "the site of a replica restores it");
+
+    bench.ok(begin(Goal::Restore, 1, 1, &first));
+    assert_eq!(bench.refused(step(other, 1, Waiting, Stopping)), "run_moved_on");
+    bench.ok(step(sender, 1, Waiting, Stopped));
+    bench.ok(site(SiteChange::Cancel(1, None)));
+    assert_eq!(bench.refused(step(sender, 1, Stopped, Released)), "run_moved_on");
+    assert!(!bench.state.is_locked(id));
+
+    bench.ok(begin(Goal::Restore, 2, 1, &first));
+    bench.ok(step(sender, 2, Waiting, Stopping));
+    assert!(bench.state.is_locked(id) && !bench.state.site.is_being_restored(id));
+    bench.ok(step(sender, 2, Stopping, Released));
+    assert_eq!(bench.refused(site(SiteChange::Cancel(2, None))), "released");
+    let leave = Command::Failover { vm: id, step: Box::new(FailoverStep::Depart { id: PromotionId(7) }) };
+    for command in [leave, Command::Disable(id), begin(Goal::Move, 3, 1, &first), begin(Goal::Restore, 4, 1, &first)] {
+        assert_eq!(bench.refused(command), "site_run");
+    }
+    // The other site dies, and its own VM starts here.
+    bench.ok(begin(Goal::Failover, 5, 2, &first));
+    assert!(bench.state.is_locked(id) && bench.state.site.is_being_restored(id), "half written disks are sent");
+    bench.ok(step(sender, 2, Released, Starting));
+    assert!(!bench.state.is_locked(id) && !bench.state.site.is_being_restored(id));
+}
+
+#[test]
+fn labels_have_their_own_bound_which_leaves_room_for_restores_and_displaces_none() {
+    let ((mut bench, [holder, ..]), id) = (Bench::ready(), vm(1).id);
+    bench.state.level = Level(5);
+    bench.acknowledged(1, holder, &[]);
+    let (now, point) =
+        (bench.replica(1).created_at, |sequence| PointName { sequence, root: Root([sequence as u8; 32]) });
+    let label = |sequence, days: u64, undoes| {
+        let until = UnixMillis(now.0 + days * 86_400_000);
+        site(SiteChange::Label(Form, id, Label { point: point(sequence), text: "a".to_owned(), until, undoes }))
+    };
+    assert_eq!(bench.refused(label(1, 92, false)), "invalid_value");
+    (1..=5).for_each(|sequence| _ = bench.ok(label(sequence, 7, false)));
+    assert_eq!(bench.refused(label(6, 7, false)), "too_many_labels");
+    (6..=8).for_each(|sequence| _ = bench.ok(label(sequence, 1, true)));
+    assert_eq!(bench.refused(label(9, 7, true)), "too_many_labels");
+    // A primary cannot shorten one by repeating it.
+    bench.ok(label(5, 0, false));
+    assert_eq!(bench.state.site.labels_of(id, UnixMillis(now.0 + 2 * 86_400_000)).count(), 5);
+    bench.ok(site(SiteChange::Unlabel(Form, id, vec![point(2)])));
+    bench.ok(label(9, 7, false));
+}

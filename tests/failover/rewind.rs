@@ -1,0 +1,259 @@
+//! Going back to any tick: `--before` for every verb, labelled points, and restores that are undone, cancelled and killed.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use landfall_api::shapes::Utc;
+use landfall_kit::content::random_bytes;
+use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::sim::SeededRandom;
+use landfall_kit::{rounds, seed};
+use landfall_proto::id::UnixMillis;
+use serde_json::{Value, json};
+
+use crate::site::{findings, sites, until};
+use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, guests, points, records, run_images, runs, twice, workload};
+
+/// Where the table lies on the first disk, beside what the guest writes.
+const TABLE: std::ops::Range<usize> = 4 << 20..6 << 20;
+
+struct Story {
+    r: Cluster,
+    p: Cluster,
+    folder: PathBuf,
+}
+
+fn now() -> String {
+    Utc(UnixMillis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64)).to_string()
+}
+
+#[track_caller]
+fn has_table(folder: &std::path::Path, version: u64) {
+    let found = fs::read(folder.join("vda.raw")).unwrap();
+    assert!(found[TABLE] == random_bytes(TABLE.len(), version), "{} lacks version {version}", folder.display());
+}
+
+/// Runs a command as a person's pipe gets it.
+#[track_caller]
+fn typed(node: &Node, line: &str) -> String {
+    let answer = node.call_within(LONG, line.replace("VM", WORK).split(' '));
+    println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
+    assert_eq!(answer.code, Some(0));
+    answer.stdout
+}
+
+impl Story {
+    fn new(r_nodes: &[&str], testing: &str, script: &str) -> Self {
+        let (r, p) = sites(r_nodes, testing);
+        let folder = workload(script).create_in(&p.first().vm_path()).unwrap();
+        runs(p.first());
+        typed(r.first(), "settings set rewind=1h");
+        typed(p.first(), &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+        Self { r, p, folder }
+    }
+
+    /// Writes a `version` of the table, and returns a time by which it has arrived.
+    fn write(&self, version: u64) -> String {
+        let disk = fs::File::options().write(true).open(self.folder.join("vda.raw")).unwrap();
+        disk.write_all_at(&random_bytes(TABLE.len(), version), TABLE.start as u64).unwrap();
+        drop(disk);
+        goes_on(self.r.first());
+        now()
+    }
+
+    #[track_caller]
+    fn exports(&self, node: &Node, options: &str, version: u64) {
+        let to = tempfile::tempdir().unwrap();
+        typed(node, format!("point export VM {} {options}", to.path().display()).trim_end());
+        has_table(to.path(), version);
+        records(node, to.path());
+    }
+
+    /// The VM runs at home alone with a `version`, which its newest point has too.
+    #[track_caller]
+    fn runs_with(&self, version: u64) {
+        eventually(LONG, "the VM to run", || guests(self.p.first()) == 1);
+        has_table(&self.folder, version);
+        self.exports(self.r.first(), "", version);
+        assert!(self.r.nodes().iter().all(|node| run_images(node, "run").is_empty()));
+        let mut files = fs::read_dir(self.p.first().data_dir()).unwrap();
+        assert!(!files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("restore-")));
+    }
+
+    fn last_run(&self, is_so: impl Fn(&Value) -> bool) -> Value {
+        until(self.p.first(), &["site", "status", "last"], "the restore to get on", is_so)
+    }
+}
+
+fn ticks(node: &Node, to: &str) -> Value {
+    eventually(LONG, "the ticks", || node.try_cli(["point", "list", WORK, "--to", to]))
+}
+
+#[test]
+fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
+    let story = Story::new(&["r1", "r2", "r3"], "minute_ms = 5000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    twice(r1);
+    let times = [1, 2, 3, 4, 5].map(|version| story.write(version));
+    assert_eq!(points(r1).unwrap().len(), 2, "the base of the trail, and the newest");
+    let listed = ticks(r1, &times[3]);
+    let changed: u64 = listed["rows"].as_array().unwrap()[1..].iter().map(|row| row["bytes"].as_u64().unwrap()).sum();
+    assert!(changed >= 4 * TABLE.len() as u64 && ticks(p1, &times[3])["rows"] == listed["rows"], "{listed}");
+    for line in ["point list VM", "vm show VM", "point list VM --from 1m"] {
+        assert!([r1, p1].iter().all(|node| typed(node, line).contains(" ticks in ")), "{line}");
+    }
+    story.exports(r1, &format!("--before {}", times[0]), 1);
+    assert_eq!(r1.try_cli(["failover", "test", WORK, "--before", "2d ago"]).unwrap_err().code, "no_point");
+    typed(r1, &format!("failover test VM --before {} --wait", times[1]));
+    let holder = story.r.node(listed["node"].as_str().unwrap());
+    has_table(&run_images(holder, "test")[0], 2);
+    typed(r1, "failover test VM --stop --wait");
+
+    let in_sync = r1.cli(["vm", "show", WORK])["in_sync"].to_string();
+    let third = story.r.nodes().iter().find(|node| !in_sync.contains(node.name())).unwrap();
+    typed(r1, &format!("vm move VM --to {} --wait", third.name()));
+    let moved = ticks(r1, &times[3]);
+    assert_eq!((&moved["node"], &moved["rows"]), (&json!(third.name()), &listed["rows"]));
+    story.exports(r1, &format!("--point {}", listed["rows"].as_array().unwrap().last().unwrap()["point"]), 4);
+    twice(r1);
+    let later = story.write(6);
+    goes_on(r1);
+    let listed = ticks(r1, &later);
+
+    third.lose();
+    assert_eq!(ticks(holder, &later)["rows"], listed["rows"], "the second copy has the holder's dates");
+    p1.lose();
+    eventually(LONG, "the failover", || holder.try_cli(["site", "failover", P_CAP, "--before", &times[2], "--yes"]));
+    has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 3);
+    typed(holder, "failover complete VM");
+    story.exports(holder, &format!("--before {}", times[4]), 5);
+}
+
+#[test]
+fn a_vm_is_restored_in_its_own_images_and_that_is_undone() {
+    let story = Story::new(&["r1"], "minute_ms = 20000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    story.write(1);
+    let labelled = p1.cli(["point", "create", WORK, "--label", "before the <update>"])["point"].to_string();
+    let [good, _] = [2, 3].map(|version| story.write(version));
+    let restore = ["vm", "restore", WORK, "--before", &good];
+    let refused = r1.try_cli([&restore[..], &["--yes"]].concat()).unwrap_err();
+    assert!(refused.code == "vm_is_replica" && refused.remedy.unwrap().contains(P_CAP));
+    assert_eq!(p1.try_cli(restore).unwrap_err().code, "not_confirmed");
+    assert!(typed(p1, &format!("vm restore VM --before {good} --dry-run")).contains("vda.raw is written"));
+    story.runs_with(3);
+
+    let said = typed(p1, &format!("vm restore VM --before {good} --yes"));
+    story.runs_with(2);
+    let undo = said.split('`').find_map(|command| command.strip_prefix("landfall ")).unwrap();
+    typed(p1, &format!("{undo} --yes"));
+    story.runs_with(3);
+
+    // Labelled points need no trail. A VM that is off stays so.
+    typed(r1, "settings set rewind=");
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"] == 0);
+    r1.restart_agent();
+    goes_on(r1);
+    assert!(typed(p1, "point list VM").contains("before the <update>"));
+    typed(p1, "vm stop VM");
+    typed(p1, &format!("vm restore VM --point {labelled} --name VM"));
+    assert!(guests(p1) == 0 && records(p1, &story.folder) > 0);
+    typed(p1, "vm start VM");
+    story.runs_with(1);
+
+    (0..4).for_each(|_| drop(typed(p1, "point create VM --keep 2h")));
+    assert_eq!(p1.try_cli(["vm", "restore", WORK, "--point", &labelled, "--yes"]).unwrap_err().code, "too_many_labels");
+    typed(r1, &format!("point remove VM --point {labelled} --yes"));
+    typed(p1, "point create VM");
+    typed(p1, "vm pause VM");
+    assert!(
+        p1.try_cli(["vm", "restore", WORK, "--before", "1s", "--yes"]).unwrap_err().remedy.unwrap().contains("resume")
+    );
+}
+
+#[test]
+fn a_broken_line_or_a_cancel_leaves_the_vm_running_as_it_was() {
+    // Its guest takes until the test lets it go.
+    let slow = "trap 'touch asked; while [ -e asked ]; do sleep 0.1; done; exit' TERM; \"$@\" & wait";
+    let story = Story::new(&["r1"], "minute_ms = 1000", slow);
+    let (r1, p1, asked) = (story.r.first(), story.p.first(), story.folder.join("asked"));
+    let [good, _] = [1, 2].map(|version| story.write(version));
+    for end in ["cancelled", "failed"] {
+        typed(p1, &format!("vm restore VM --before {good} --yes --no-wait"));
+        eventually(LONG, "the guest to be asked", || asked.exists());
+        r1.kill_agent();
+        fs::remove_file(&asked).unwrap();
+        assert_eq!(p1.try_cli(["vm", "restore", WORK, "--point", "1", "--yes"]).unwrap_err().code, "other_options");
+        if end == "cancelled" {
+            typed(p1, "site cancel");
+        }
+        let run = story.last_run(|run| run["state"] == end);
+        assert!(run["summary"].as_str().unwrap().contains("as they were"), "{run}");
+        eventually(LONG, "the shell and its guest", || guests(p1) == 2);
+        has_table(&story.folder, 2);
+        r1.start();
+        goes_on(r1);
+    }
+}
+
+#[test]
+fn a_restore_ends_rightly_whoever_is_killed_at_whichever_step() {
+    let (story, random) = (Story::new(&["r1"], "minute_ms = 20000", ""), SeededRandom::new(seed()));
+    let (r1, p1) = (story.r.first(), story.p.first());
+    let times = [0, 1, 2].map(|version| story.write(version));
+    let steps = ["waiting", "stopping", "stopped", "released", "starting"];
+    let drawn =
+        (0..rounds(0, 100)).map(|_| random.bytes::<2>().map(usize::from)).map(|[step, who]| (step % 5, who % 4));
+    for (round, (step, victim)) in [(1, 1), (2, 2), (2, 0), (3, 3)].into_iter().chain(drawn).enumerate() {
+        println!("seed {}, round {round}: {victim} at {}", seed(), steps[step]);
+        typed(p1, &format!("vm restore VM --before {} --yes --no-wait", times[round % 3]));
+        story.last_run(|run| !steps[..step].contains(&run["vms"][0]["step"].as_str().unwrap()));
+        match victim {
+            0 => p1.restart_agent(),
+            1 => _ = p1.kill_with_argument("vm-service"),
+            2 => r1.restart_agent(),
+            _ => {
+                // Once the first byte may be written, the other site is not needed.
+                r1.kill_agent();
+                p1.restart_agent();
+                eventually(LONG, "the VM to run", || step < 3 || guests(p1) == 1);
+                r1.start();
+            }
+        }
+        let run = story.last_run(|run| run["id"] == round + 1 && run["state"] != "running");
+        assert_eq!(run["state"], "succeeded", "{run}");
+        goes_on(r1);
+        story.runs_with(round as u64 % 3);
+        let labels = ticks(r1, &now())["labels"].clone();
+        assert_eq!(labels.as_array().unwrap().len(), 1, "{labels}");
+        story.exports(r1, &format!("--point {}", labels[0]["point"]), (round as u64 + 2) % 3);
+        eventually(LONG, "its removal", || {
+            r1.try_cli(["point", "remove", WORK, "--point", &labels[0]["point"].to_string(), "--yes"])
+        });
+    }
+}
+
+#[test]
+fn a_trail_gives_way_to_a_quota_and_to_the_reserve_which_is_a_finding() {
+    let story = Story::new(&["r1"], "minute_ms = 3000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    let first = story.write(0);
+    let labelled = p1.cli(["point", "create", WORK])["point"].clone();
+    // Its primary cannot end it by a command.
+    typed(p1, "vm disable VM");
+    story.exports(r1, &format!("--before {first}"), 0);
+    typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+    assert!(!findings(r1).contains("trail_short"));
+
+    typed(r1, &format!("authorization add {P_CAP} --quota 60M"));
+    (1..=20).for_each(|version| drop(story.write(version)));
+    eventually(LONG, "the finding", || findings(r1).contains("trail_short"));
+    assert!(typed(r1, "vm show VM").contains("lost ticks") && ticks(r1, &first)["rows"] == json!([]));
+    assert!(r1.events().iter().all(|event| event["kind"] != "replica_waits"));
+
+    typed(r1, "settings set failover_reserve=100000");
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"].as_u64() < Some(2));
+    story.exports(r1, &format!("--point {labelled}"), 0);
+}
