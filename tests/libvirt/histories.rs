@@ -16,7 +16,7 @@ use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::exported;
 use crate::site;
 use crate::site::outcome;
-use crate::stage::{LONG, MAIL, clusters, paused, replicated};
+use crate::stage::{LONG, MAIL, clusters, number_after, paused, replicated};
 use Step::*;
 
 /// What is done, to the VM or to one of its disks. A step starts or stops the VM if it needs that.
@@ -75,6 +75,8 @@ const KNOWN: [(&[Step], bool); 12] = [
     (&[Swap], false),
 ];
 
+type Content = BTreeMap<String, blake3::Hash>;
+
 struct History<'a> {
     machine: Machine<'a>,
     random: SeededRandom,
@@ -83,6 +85,8 @@ struct History<'a> {
     detached: Option<PathBuf>,
     /// The copy of an image, and where it belongs.
     aside: Option<(PathBuf, PathBuf)>,
+    /// Each point that had all disks, and their sizes then.
+    past: Vec<(u64, Content, BTreeMap<String, u64>)>,
 }
 
 fn info(file: &Path) -> Value {
@@ -271,7 +275,7 @@ impl History<'_> {
         }
     }
 
-    fn content(&self) -> BTreeMap<String, blake3::Hash> {
+    fn content(&self) -> Content {
         let raw = self.machine.folder.join("content.raw");
         let is_active = self.virsh("domstate", &["--reason"]).unwrap() == "paused (user)";
         let hash = |(target, file): (String, PathBuf)| {
@@ -310,6 +314,39 @@ impl History<'_> {
             }
             if found == now { Ok(()) } else { Err(format!("point {point} lacks a disk")) }
         });
+        self.past.push((checked, now, self.sizes()));
+    }
+
+    fn sizes(&self) -> BTreeMap<String, u64> {
+        self.disks().into_iter().map(|(target, file)| (target, size(&file))).collect()
+    }
+
+    /// Goes back to any earlier point: most are ticks by now. Returns whether it was done; a refusal changes nothing.
+    fn rewind(&mut self, (r, p): (&Cluster, &Cluster)) -> bool {
+        let (point, then, sizes) = self.past[self.below(self.past.len() as u64) as usize].clone();
+        // Each added disk begins a leg, and their number has a bound.
+        let Ok(found) = exported(r, point).inspect_err(|why| assert!(why.contains("not_found"), "{why}")) else {
+            return false;
+        };
+        assert_eq!(found, then, "tick {point}");
+        // It has no guest that would shut down.
+        self.down();
+        let (before, images) = (self.content(), self.disks());
+        let answer = p.first().call_within(LONG, ["vm", "restore", MAIL, "--point", &point.to_string(), "--yes"]);
+        println!("  back to {point}: {}{}", answer.stdout, answer.stderr);
+        if answer.code != Some(0) {
+            assert_eq!((answer.code, self.content()), (Some(3), before));
+            return false;
+        }
+        for ((disk, hash), bytes) in self.content().iter().zip(self.sizes().values()) {
+            let has_grown = sizes.get(disk).is_some_and(|then| then < bytes);
+            assert!(has_grown || hash == then.get(disk).unwrap_or(&before[disk]), "{disk} is not as in {point}");
+        }
+        let undo = number_after(&answer.stdout, "--point");
+        assert_eq!((exported(r, undo), self.disks()), (Ok(before), images));
+        self.between_cycles((r, p), |history| _ = history.take(Write, "vda"));
+        _ = r.first().try_cli(["point", "remove", MAIL, "--point", &undo.to_string(), "--yes"]);
+        true
     }
 }
 
@@ -319,10 +356,12 @@ fn after_any_history_the_next_point_equals_the_disks() {
     let Some(site) = site("after any history the next point equals the disks", &["p1", "r1"]) else { return };
     let seed = landfall_kit::seed();
     let (machine, (r, p)) = (Machine::at(&site, &site.hosts()[0], MAIL), clusters(&site));
-    let mut history = History { machine, random: SeededRandom::new(seed), files: 0, detached: None, aside: None };
+    let mut history =
+        History { machine, random: SeededRandom::new(seed), files: 0, detached: None, aside: None, past: Vec::new() };
     history.define(&[("vda".to_owned(), history.machine.image("vda", "4M"))].into()).unwrap();
     history.up();
     history.io("vda", "write -P 1 0 4M").unwrap();
+    r.first().cli(["settings", "set", "rewind=24h"]);
     replicated(&r, &p);
     let read_whole = || p.first().cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
     for (steps, is_tracked) in KNOWN {
@@ -332,6 +371,7 @@ fn after_any_history_the_next_point_equals_the_disks() {
             .between_cycles((&r, &p), |history| steps.iter().for_each(|step| _ = history.take(*step, "vda").unwrap()));
         assert!(!is_tracked || read_whole() == before, "the changes of {steps:?} are known");
     }
+    assert!(history.rewind((&r, &p)));
     for round in 0..rounds(3, 100) {
         println!("seed {seed}, round {round}");
         history.between_cycles((&r, &p), |history| {
@@ -341,5 +381,8 @@ fn after_any_history_the_next_point_equals_the_disks() {
                 println!("  {step:?} {target}: {:?}", history.take(step, target).map(drop));
             }
         });
+        if history.below(3) == 0 {
+            history.rewind((&r, &p));
+        }
     }
 }

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::clustering::{Ceph, Encrypted, has, iscsi};
 use crate::machine::{Machine, path, xml};
 use crate::oracle::{MIB, Oracle};
+use crate::restoring::restore;
 use crate::site::{Host, Site, Users};
 use crate::site_histories::files::blank;
 use crate::site_with;
@@ -70,6 +71,8 @@ enum Step {
     StartBesideHelper,
     /// A process dies while a helper is being set up.
     Kill(Victim),
+    /// It goes back before its last writes.
+    Restore,
 }
 
 /// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
@@ -86,15 +89,29 @@ fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays()
             DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0)))
         })
     };
-    let steps =
-        [Step::Write, Step::Rest, Step::StartBesideHelper, Step::Kill(Victim::Service), Step::Kill(Victim::Agent)];
+    let steps = [
+        Step::Write,
+        Step::Rest,
+        Step::StartBesideHelper,
+        Step::Kill(Victim::Service),
+        Step::Kill(Victim::Agent),
+        Step::Restore,
+    ];
     let random = SeededRandom::new(seed());
     let drawn = (0..rounds(0, 40)).map(|_| steps[u64::from_le_bytes(random.bytes()) as usize % steps.len()]);
     for (round, step) in steps.into_iter().chain(drawn).enumerate() {
         println!("seed {}, round {round}: {step:?}", seed());
         let before = is_idle()["reading"]["read_whole"].clone();
+        let (point, disks) = vm.oracle.present();
         vm.write();
         match step {
+            Step::Restore => {
+                vm.switch_off();
+                let undo = restore(p1, &format!("vm restore {MAIL} --point {point}"));
+                vm.oracle.restored(disks);
+                vm.oracle.arrives(&r, "the restore");
+                r.first().cli(undo.replace("vm restore", "point remove --yes").split(' '));
+            }
             Step::Write => {
                 vm.oracle.arrives(&r, "a write");
                 assert_eq!(is_idle()["reading"]["read_whole"], before, "the writes are known");

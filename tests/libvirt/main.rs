@@ -34,6 +34,7 @@ mod pacemaker;
 mod raw_disks;
 mod replicas;
 mod replicating;
+mod restoring;
 mod service;
 mod site;
 mod site_histories;

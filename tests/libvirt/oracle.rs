@@ -54,6 +54,17 @@ impl Oracle {
         self.record();
     }
 
+    /// The point that has arrived last, and the present content.
+    pub fn present(&self) -> (u64, BTreeMap<String, Vec<u8>>) {
+        (self.checked, self.disks.clone())
+    }
+
+    /// The VM was restored to an earlier content.
+    pub fn restored(&mut self, disks: BTreeMap<String, Vec<u8>>) {
+        self.disks = disks;
+        self.record();
+    }
+
     fn record(&mut self) {
         self.states.push(self.disks.iter().map(|(disk, content)| (disk.clone(), blake3::hash(content))).collect());
     }

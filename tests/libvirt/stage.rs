@@ -1,9 +1,11 @@
 //! Two clusters whose nodes are hosts with a libvirtd of their own, and a guest that writes on one of them.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use landfall_api::shapes::Utc;
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use landfall_proto::id::UnixMillis;
 use serde_json::Value;
 
 use crate::guest::{BOOT_MAX, System, instant_of};
@@ -216,4 +218,9 @@ pub fn paused<T>(node: &Node, host: &Host, work: impl FnOnce() -> T) -> T {
     let done = work();
     node.cli(["vm", "resume", MAIL]);
     done
+}
+
+/// The present time, as `--before` takes it.
+pub fn now() -> String {
+    Utc(UnixMillis(UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64)).to_string()
 }

@@ -4,7 +4,7 @@
 //! - A VM reads what it wrote. Only an unplanned failover loses something, and no more than it announces.
 //! - A VM runs twice only after such a failover.
 //! - Each write is in a disk, a listed point or a branch, until that branch is discarded.
-//! - The user's images change only by their VM, or in its failback. Bases and the images of deleted VMs keep their hash.
+//! - The user's images change only by their VM, its failback or its restore. Bases and images of deleted VMs keep their hash.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -137,6 +137,11 @@ impl Vm {
     /// Its domain at `side` is gone, and with that its claim to an excluded disk there.
     pub fn vanish(&mut self, side: usize) {
         self.gone_at = Some(side);
+        self.forget(side);
+    }
+
+    /// `side` does not know any more that it has excluded a disk.
+    pub fn forget(&mut self, side: usize) {
         self.excluded_at = self.excluded_at.map(|at| if at == side { NOWHERE } else { at });
     }
 
@@ -192,6 +197,17 @@ impl Ledger {
         for (write, number) in self.writes.iter_mut().zip(1..) {
             write.is_discarded |= write.side == side && !saved.contains(&number);
         }
+    }
+
+    /// A restore has given a VM these `disks`. What it had written since must be found in a point.
+    pub fn restored(&mut self, vm: usize, disks: &Disks) {
+        let vm = &mut self.vms[vm];
+        vm.copies[vm.keeper].extend(disks.clone());
+        (vm.disks_since, vm.arrived_at) = (Instant::now(), None);
+    }
+
+    pub fn discard<'a>(&mut self, writes: impl Iterator<Item = &'a usize>) {
+        writes.for_each(|number| self.writes[number - 1].is_discarded = true);
     }
 
     /// Nothing that a command has begun is still to come.

@@ -7,6 +7,7 @@ mod changes;
 pub mod files;
 mod ledger;
 mod outages;
+mod rewinding;
 mod storage;
 mod verbs;
 mod world;
@@ -174,6 +175,9 @@ impl History<'_> {
         if self.is_whole && self.aside(4) == 0 {
             self.remove_points();
         }
+        if self.is_whole && self.aside(5) == 0 {
+            self.rewind();
+        }
         while !(if self.one_in(3) { self.change() } else { self.command() }) {}
         self.come_to_rest();
     }
@@ -196,12 +200,18 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
         begun: Instant::now(),
     };
     history.record(&format!("LANDFALL_SEED={seed} on {hosts:?}"));
+    // Without a trail, change sets land in other ways.
+    let has_trail = seed % 4 != 0;
+    for side in (0..2).filter(|_| has_trail) {
+        world.clusters[side].first().cli(["settings", "set", "rewind=8h"]);
+    }
     for _ in 0..2 {
         history.create(0, None, true);
     }
     history.check();
     history.write();
     history.arrive();
+    assert!(!has_trail || (0..3).any(|_| history.rewind()), "no restore succeeds");
     // Seeds in a row begin with each outage in turn, and then with none.
     let first = seed as usize % (OUTAGES.len() + 1);
     let mut outages = OUTAGES.into_iter().cycle().skip(first).take(OUTAGES.len());

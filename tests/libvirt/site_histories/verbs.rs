@@ -139,7 +139,10 @@ impl History<'_> {
             "HERE" => cluster.cap().to_owned(),
             "THERE" => self.world.clusters[1 - side].cap().to_owned(),
             "NODE" => self.one_of(cluster.nodes()).filter(|_| cluster.nodes().len() > 1)?.name().to_owned(),
-            "POINT" => self.one_of(ask("point", "list")?.as_array()?)?["point"].to_string(),
+            "POINT" => {
+                let listed = self.one_of(ask("point", "list")?.as_array()?)?["point"].to_string();
+                self.tick(name, side).unwrap_or(listed)
+            }
             "BRANCH" => self.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
             "WAIT" => format!("--timeout {}s", PATIENCE.as_secs()),
             word => word.to_owned(),
@@ -174,7 +177,7 @@ impl History<'_> {
         answer
     }
 
-    fn strike(&mut self, accident: Accident, host: usize) {
+    pub(super) fn strike(&mut self, accident: Accident, host: usize) {
         sleep(Duration::from_millis(self.below(3000) as u64));
         let (node, side) = (self.world.node(host), self.world.side_of(host));
         self.record(&format!("  {accident:?} at {}", node.name()));
@@ -215,6 +218,9 @@ impl History<'_> {
             vm.may_return &= !(is(&here) || is("site failback") || is_named && is("failover reverse"));
             if is_named && is("failover discard") {
                 self.ledger.discarding = Some((number, side));
+            }
+            if is_named && is("vm disable") && self.phases.of(side, &vm.name) == "receiving" {
+                vm.forget(side);
             }
             if is_named && is("vm enable") {
                 let shown =

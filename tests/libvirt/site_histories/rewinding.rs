@@ -1,0 +1,75 @@
+//! Ticks and restores in a history.
+
+use landfall_kit::process::eventually;
+
+use super::History;
+use super::ledger::Disks;
+use super::verbs::Accident;
+use crate::machine::uuid;
+use crate::stage::{LONG, now, number_after};
+
+impl History<'_> {
+    fn tick_numbers(&self, vm: &str, side: usize) -> Vec<String> {
+        let trail = self.world.clusters[side].first().try_cli(["point", "list", &uuid(vm), "--from", "1h"]);
+        trail
+            .iter()
+            .filter_map(|trail| trail["rows"].as_array())
+            .flatten()
+            .map(|row| row["point"].to_string())
+            .collect()
+    }
+
+    /// The number of any tick of `vm`, half of the time.
+    pub(super) fn tick(&self, vm: &str, side: usize) -> Option<String> {
+        let ticks = self.tick_numbers(vm, side);
+        ticks.get(self.aside(2 * ticks.len() + 1)).cloned()
+    }
+
+    /// Takes a VM back before its last writes, and perhaps undoes that. Returns whether it was restored.
+    pub(super) fn rewind(&mut self) -> bool {
+        let number = self.aside(self.ledger.vms.len());
+        let vm = &self.ledger.vms[number];
+        let phases = [vm.keeper, 1 - vm.keeper].map(|side| self.phases.of(side, &vm.name));
+        if vm.is_deleted || vm.running[vm.keeper].is_none() || phases != ["sending", "receiving"] {
+            return false;
+        }
+        self.arrive();
+        let (then, time) = (self.ledger.vms[number].replicated(), now());
+        if self.tick_numbers(&self.ledger.vms[number].name, self.ledger.vms[number].keeper).is_empty() {
+            return false;
+        }
+        self.write();
+        let present = self.ledger.vms[number].replicated();
+        let Some(undo) = self.restore(number, &format!("--before {time}"), &then) else { return false };
+        if self.aside(2) == 0 || self.restore(number, &format!("--point {undo}"), &present).is_none() {
+            // The ledger has just found them in the point that undoes it, which anybody may remove.
+            self.ledger.discard(present.iter().flat_map(|(target, content)| content.difference(&then[target])));
+        }
+        true
+    }
+
+    /// The VM reads what is `wanted` if this succeeds, and else what it wrote. Returns the point that undoes it.
+    fn restore(&mut self, number: usize, which: &str, wanted: &Disks) -> Option<u64> {
+        let (name, side) = (self.ledger.vms[number].name.clone(), self.ledger.vms[number].keeper);
+        let (node, line) = (self.world.clusters[side].first(), format!("vm restore {name} {which} --yes --no-wait"));
+        if self.type_within(LONG, side, &line, None).code != Some(0) {
+            return None;
+        }
+        if let Some(accident) = [Accident::Agent, Accident::VmService, Accident::FullStorage].get(self.aside(5)) {
+            self.strike(*accident, self.aside(self.world.hosts().len()));
+        }
+        let run = eventually(LONG, "the restore to end", || {
+            let run = node.try_cli(["site", "status", "last"]).map_err(|failure| failure.to_string())?;
+            if run["state"] == "running" { Err(run.to_string()) } else { Ok(run) }
+        });
+        self.record(&format!("  {} {}", run["summary"], run["vms"][0]["fault"]));
+        let undo = (run["state"] == "succeeded").then(|| {
+            self.ledger.restored(number, wanted);
+            number_after(&run.to_string(), "--point")
+        });
+        self.type_at(side, &format!("vm start {name}"), None);
+        self.come_to_rest();
+        self.arrive();
+        undo
+    }
+}
