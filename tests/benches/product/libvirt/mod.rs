@@ -6,6 +6,7 @@ mod disks;
 pub mod interval;
 pub mod night;
 mod processor;
+pub mod rewind;
 mod sites;
 pub mod sizes;
 pub mod volumes;

@@ -29,12 +29,17 @@ pub struct Sites {
 
 impl Sites {
     /// `seconds` replaces the frequency of every VM. Each node starts with a copy of the table of `zeroes`.
-    pub fn start(seconds: Option<i64>, zeroes: Option<&Path>) -> Option<Self> {
+    pub fn start(seconds: Option<u64>, zeroes: Option<&Path>) -> Option<Self> {
+        Self::every(seconds.map(Duration::from_secs), zeroes)
+    }
+
+    /// Likewise, at any `interval`.
+    pub fn every(interval: Option<Duration>, zeroes: Option<&Path>) -> Option<Self> {
         let system = System::made("the rows of libvirt")?;
         let site = Site::of(&["p1", "r1"], Users::Root);
         let [p, r] = [(0, P_CAP), (1, R_CAP)].map(|(host, cap)| {
             let mut spec = node(&site, &site.hosts()[host]);
-            let testing = seconds.map(|seconds| toml::toml! { interval_ms = (seconds * 1000) });
+            let testing = interval.map(|interval| toml::toml! { interval_ms = (interval.as_millis() as i64) });
             spec.config.insert("testing".to_owned(), testing.unwrap_or_default().into());
             spec.environment.push(("LANDFALL_LOG".to_owned(), "warn,landfall_agent::send=debug".to_owned()));
             let cluster = Cluster::of(LANDFALL, &format!("Cluster-{host}"), cap).spec(spec).create();
