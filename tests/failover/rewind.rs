@@ -110,6 +110,10 @@ fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
     let holder = story.r.node(listed["node"].as_str().unwrap());
     has_table(&run_images(holder, "test")[0], 2);
     typed(r1, "failover test VM --stop --wait");
+    typed(r1, &format!("site drill --before {} --keep --no-wait", times[3]));
+    let drills = |node: &&Node| guests(node) == 1;
+    has_table(&run_images(eventually(LONG, "the drill", || story.r.nodes().iter().find(drills)), "test")[0], 4);
+    typed(r1, "site cancel --yes --wait");
 
     let in_sync = r1.cli(["vm", "show", WORK])["in_sync"].to_string();
     let third = story.r.nodes().iter().find(|node| !in_sync.contains(node.name())).unwrap();
@@ -129,6 +133,8 @@ fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 3);
     typed(holder, "failover complete VM");
     story.exports(holder, &format!("--before {}", times[4]), 5);
+    typed(holder, &format!("failover unplanned VM --before {} --force --yes --wait", times[0]));
+    has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 1);
 }
 
 #[test]

@@ -235,7 +235,6 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
     }
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
-            prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(parts, vm, request.point)).await.err());
             prepare_replica(parts, &state, vm, request, &mut prepared).await;
             let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
@@ -288,6 +287,7 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
 }
 
 async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
+    prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(parts, vm, request.point)).await.err());
     if history::is_meant(state, vm, request) {
         let blocked = history::prepare(parts, state, vm, request, prepared).await;
         return prepared.blockers.extend(blocked.err());
