@@ -1,6 +1,7 @@
 //! Disks that only QEMU can open: on Ceph, and encrypted. They are protected as they run, read by a helper while their VM
 //! is off, and written by one on the way home.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use landfall_kit::process::{Cluster, eventually};
@@ -53,6 +54,14 @@ impl<'a> Subject<'a> {
         DISKS.into_iter().for_each(|disk| self.oracle.write(&self.machine, disk));
     }
 
+    fn restore(&mut self, r: &Cluster, p: &Cluster, (point, disks): (u64, BTreeMap<String, Vec<u8>>)) {
+        self.switch_off();
+        let undo = restore(p.first(), &format!("vm restore {MAIL} --point {point}"));
+        self.oracle.restored(disks);
+        self.oracle.arrives(r, "the restore");
+        r.first().cli(undo.replace("vm restore", "point remove --yes").split(' '));
+    }
+
     fn switch_off(&self) {
         eventually(LONG, "it to be off", || self.machine.host.try_virsh(&["destroy", MAIL, "--graceful"]));
     }
@@ -102,16 +111,10 @@ fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays()
     for (round, step) in steps.into_iter().chain(drawn).enumerate() {
         println!("seed {}, round {round}: {step:?}", seed());
         let before = is_idle()["reading"]["read_whole"].clone();
-        let (point, disks) = vm.oracle.present();
+        let earlier = vm.oracle.present();
         vm.write();
         match step {
-            Step::Restore => {
-                vm.switch_off();
-                let undo = restore(p1, &format!("vm restore {MAIL} --point {point}"));
-                vm.oracle.restored(disks);
-                vm.oracle.arrives(&r, "the restore");
-                r.first().cli(undo.replace("vm restore", "point remove --yes").split(' '));
-            }
+            Step::Restore => vm.restore(&r, &p, earlier),
             Step::Write => {
                 vm.oracle.arrives(&r, "a write");
                 assert_eq!(is_idle()["reading"]["read_whole"], before, "the writes are known");

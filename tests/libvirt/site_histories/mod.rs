@@ -201,7 +201,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     };
     history.record(&format!("LANDFALL_SEED={seed} on {hosts:?}"));
     // Without a trail, change sets land in other ways.
-    let has_trail = seed % 4 != 0;
+    let has_trail = !seed.is_multiple_of(4);
     for side in (0..2).filter(|_| has_trail) {
         world.clusters[side].first().cli(["settings", "set", "rewind=8h"]);
     }
