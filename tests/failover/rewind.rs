@@ -253,7 +253,8 @@ fn a_trail_gives_way_to_a_quota_and_to_the_reserve_which_is_a_finding() {
     typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
     assert!(!findings(r1).contains("trail_short"));
 
-    typed(r1, &format!("authorization add {P_CAP} --quota 60M"));
+    typed(r1, &format!("authorization add {P_CAP} --quota 40M"));
+    // Their logs alone are over the quota, however many cycles they take.
     (1..=20).for_each(|version| drop(story.write(version)));
     eventually(LONG, "the finding", || findings(r1).contains("trail_short"));
     assert!(typed(r1, "vm show VM").contains("lost ticks") && ticks(r1, &first)["rows"] == json!([]));
