@@ -38,7 +38,7 @@ fn has_table(folder: &std::path::Path, version: u64) {
 /// Runs a command as a person's pipe gets it.
 #[track_caller]
 fn typed(node: &Node, line: &str) -> String {
-    let answer = node.call_within(LONG, line.replace("VM", WORK).split(' '));
+    let answer = node.call_within(LONG, line.split(' ').map(|word| if word == "VM" { WORK } else { word }));
     println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
     assert_eq!(answer.code, Some(0));
     answer.stdout
