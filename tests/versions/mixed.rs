@@ -1,10 +1,13 @@
 //! Paired clusters of different versions, and nodes that are too old for their cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use landfall_kit::process::{Cluster, Node, eventually};
 
-use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, goes_on, partners, quick, replicate};
+use crate::stage::{
+    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, goes_on, partners, partners_of_lower_level,
+    quick, replicate,
+};
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
@@ -19,7 +22,15 @@ fn runs(node: &Node) {
 
 #[test]
 fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
-    let programs = partners("paired clusters of different versions");
+    fail_over_and_back(&partners("paired clusters of different versions"));
+}
+
+#[test]
+fn every_earlier_release_replicates_fails_over_and_comes_back() {
+    fail_over_and_back(&earlier("paired clusters of earlier releases"));
+}
+
+fn fail_over_and_back(programs: &[PathBuf]) {
     let pairs = programs.iter().flat_map(|old| [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())]);
     for (p_program, r_program) in pairs {
         println!("from {} to {}", p_program.display(), r_program.display());
@@ -62,7 +73,7 @@ fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
 
 #[test]
 fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
-    partners("nodes that are too old").iter().for_each(|old| too_old(old));
+    partners_of_lower_level("nodes that are too old").iter().for_each(|old| too_old(old));
 }
 
 fn too_old(old: &Path) {

@@ -29,7 +29,24 @@ pub fn released(test: &str) -> Vec<PathBuf> {
 
 /// The older programs that mixed clusters run: each in the long form, else only the newest.
 pub fn partners(test: &str) -> Vec<PathBuf> {
+    newest_unless_long(released(test))
+}
+
+/// The same among those of a lower level than this program's.
+pub fn partners_of_lower_level(test: &str) -> Vec<PathBuf> {
+    let level =
+        |program: &Path| settled_level(Cluster::of(program, "One", "one.example.test").node("n1").start().first());
+    newest_unless_long(released(test).into_iter().filter(|program| level(program) < LEVEL).collect())
+}
+
+/// The older programs that [`partners`] leaves out.
+pub fn earlier(test: &str) -> Vec<PathBuf> {
     let mut programs = released(test);
+    programs.truncate(programs.len() - newest_unless_long(programs.clone()).len());
+    programs
+}
+
+fn newest_unless_long(mut programs: Vec<PathBuf>) -> Vec<PathBuf> {
     if rounds(0, 1) == 0 {
         programs.drain(..programs.len().saturating_sub(1));
     }
@@ -113,6 +130,15 @@ pub fn at_level(node: &Node, level: u64) -> Value {
     eventually(LONG, &format!("{} to see level {level}", node.name()), || {
         let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
         if status["level"] == level { Ok(status) } else { Err(status.to_string()) }
+    })
+}
+
+/// The level of a cluster whose nodes all run one program, once it has risen to theirs.
+pub fn settled_level(node: &Node) -> u64 {
+    // The first release does not say its level.
+    node.cli(["cluster", "status"])["level"].as_u64().map_or(1, |_| {
+        let of = |status: &Value| status["members"][0]["level"].as_u64().filter(|own| status["level"] == *own);
+        eventually(LONG, "the older level", || of(&node.cli(["cluster", "status"])).ok_or("it is still rising"))
     })
 }
 

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 use landfall_kit::rounds;
-use serde_json::Value;
 
-use crate::stage::{LEVEL, LONG, NEW, WORK, at_level, change, goes_on, partners, quick, replicate};
+use crate::stage::{
+    LEVEL, LONG, NEW, WORK, at_level, change, earlier, goes_on, partners, quick, replicate, settled_level,
+};
 
 const NODES: [&str; 4] = ["r1", "r2", "r3", "rw"];
 const TRUST: [&str; 4] = ["authorization", "add", "p.example.test", "--trusted"];
@@ -33,17 +34,18 @@ fn a_cluster_is_upgraded_in_any_order_while_its_replica_goes_on() {
     programs.iter().for_each(|old| orders.iter().for_each(|order| upgraded(old, order)));
 }
 
+#[test]
+fn every_earlier_release_is_upgraded() {
+    earlier("upgrades from earlier releases").iter().for_each(|old| upgraded(old, &NODES));
+}
+
 fn upgraded(old: &Path, order: &[&str]) {
     println!("upgraded from {} in the order {order:?}", old.display());
     let r = Cluster::of(old, "Cluster-R", "r.example.test");
     let r = ["r1", "r2", "r3"].iter().fold(r, |r, node| r.spec(quick(node))).spec(NodeSpec::witness("rw")).start();
     let p = Cluster::of(old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
     replicate(&p, &r);
-    // The first release does not say its level.
-    let level = r.first().cli(["cluster", "status"])["level"].as_u64().map_or(1, |_| {
-        let of = |status: &Value| status["members"][0]["level"].as_u64().filter(|own| status["level"] == *own);
-        eventually(LONG, "the older level", || of(&r.first().cli(["cluster", "status"])).ok_or("it is still rising"))
-    });
+    let level = settled_level(r.first());
     let (last, before) = order.split_last().unwrap();
     for node in before {
         change(r.node(node), NEW);
