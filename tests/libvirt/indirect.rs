@@ -207,6 +207,8 @@ fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
     eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
     there.write("vda", 0x33, "1M 1M");
     eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
+    // A write before home has read its old disks would be kept as a branch instead.
+    shows(p1, "home to hold the replica", |shown| shown["state"] == "replicating" && shown["role"] == "replica");
     vm.ceph.io(MAIL, "write -P 0x77 3M 4k");
     let done = eventually(LONG, "the way home", || r1.try_cli(["site", "failback", "--yes"]));
     assert!(done["vms"][0]["notes"].to_string().contains("was changed after the VM had left"), "{done}");
