@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landfall_kit::process::{VmFolder, eventually};
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 use serde_json::{Value, json};
 
 use crate::site::{are_sent, column, findings, make, sites, until};
@@ -52,9 +52,20 @@ fn a_deleted_vm_is_reported_with_both_readings_and_left_out_only_if_that_looks_m
     assert!(left_out[0]["words"].as_str().unwrap().contains(&format!("failover unplanned {first}")));
 }
 
-#[test]
-fn more_vms_than_one_entry_holds_are_protected_failed_over_and_brought_home() {
-    let count = landfall_kit::rounds(210, 2000) as usize;
+/// More VMs than one entry of the log holds.
+fn many() -> usize {
+    landfall_kit::rounds(210, 2000) as usize
+}
+
+#[track_caller]
+fn run_with_many(node: &Node, line: &str) {
+    let answer = node.call_within(LONG * (2 + many() as u32 / 200), line.split(' '));
+    assert_eq!(answer.code, Some(0), "{answer}");
+}
+
+/// Both sites, after home was lost and its many VMs were failed over.
+fn many_failed_over() -> (Cluster, Cluster) {
+    let count = many();
     let (r, p) = sites(&["r1"], "");
     for node in [r.first(), p.first()] {
         // So many VMs cannot all have a cycle three times a second.
@@ -68,22 +79,27 @@ fn more_vms_than_one_entry_holds_are_protected_failed_over_and_brought_home() {
         VmFolder::new(&format!("vm{number}")).disk("vda", 1 << 16, number as u64).create_in(&p1.vm_path()).unwrap();
     }
     until(p1, &["site", "status"], "all VMs", |site| site["unprotected"].as_array().unwrap().len() == count);
-    let run = |node: &landfall_kit::process::Node, line: &str| {
-        let answer = node.call_within(LONG * (2 + count as u32 / 200), line.split(' '));
-        assert_eq!(answer.code, Some(0), "{answer}");
-    };
-    run(p1, "site protect --wait");
+    run_with_many(p1, "site protect --wait");
     are_sent(r1, count);
     p1.lose();
     eventually(LONG, "home to be silent", || r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string());
-    run(r1, "site failover Home --yes");
+    run_with_many(r1, "site failover Home --yes");
     assert_eq!(r1.cli(["site", "status"])["peers"][0]["failed_over"], count);
-    if landfall_kit::rounds(0, 1) == 0 {
-        return landfall_kit::say_skipped("the failback of many VMs", "it belongs to the long form");
-    }
+    (r, p)
+}
+
+#[test]
+fn more_vms_than_one_entry_holds_are_protected_and_failed_over() {
+    many_failed_over();
+}
+
+#[test]
+fn more_vms_than_one_entry_holds_come_home() {
+    let (_r, p) = many_failed_over();
+    let p1 = p.first();
     p1.start();
     p1.wait_ready();
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
-    run(p1, "site failback --yes");
-    assert_eq!(p1.cli(["site", "status"])["peers"][0]["sent"], count);
+    run_with_many(p1, "site failback --yes");
+    assert_eq!(p1.cli(["site", "status"])["peers"][0]["sent"], many());
 }

@@ -285,14 +285,7 @@ fn a_run_survives_any_agent_and_no_vm_runs_twice_or_loses_a_record() {
 
 #[test]
 fn the_failover_of_a_lost_site_survives_any_agent_and_starts_each_vm_once() {
-    let rounds = landfall_kit::rounds(0, 20);
-    if rounds == 0 {
-        return landfall_kit::say_skipped(
-            "the failover of a lost site survives any agent",
-            "it belongs to the long form",
-        );
-    }
-    for _ in 0..rounds {
+    for _ in 0..landfall_kit::rounds(1, 20) {
         let (mut fate, (r, p, _)) = (Fate::seeded(), in_one_order());
         let at = |site| VMS.map(|(_, pause)| running(site, pause));
         audited(

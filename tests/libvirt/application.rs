@@ -26,7 +26,15 @@ fn files(r: &Cluster, consistency: &str) -> (bool, String) {
 
 #[test]
 fn a_frozen_guest_gives_a_clean_file_system_and_is_thawed_whoever_dies() {
-    let test = "a frozen guest gives a clean file system";
+    freezes("a frozen guest gives a clean file system", false);
+}
+
+#[test]
+fn a_frozen_guest_is_thawed_also_if_its_freeze_came_too_late() {
+    freezes("a freeze that comes too late", true);
+}
+
+fn freezes(test: &str, with_late_freeze: bool) {
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     assert!(system.has_agent(), "QEMU's guest agent lacks a library");
@@ -59,7 +67,7 @@ fn a_frozen_guest_gives_a_clean_file_system_and_is_thawed_whoever_dies() {
         let run = serde_json::json!({"execute": "guest-exec", "arguments": {"path": program, "arg": ["/slow-freeze"]}});
         eventually(LONG, "the guest to be thawed", || host.try_virsh(&["qemu-agent-command", MAIL, &run.to_string()]));
     };
-    if landfall_kit::rounds(0, 1) > 0 {
+    if with_late_freeze {
         in_guest("/bin/touch");
         p1.cli(["settings", "set", "application_points=1"]);
         shows(p1, "the freeze to fail", |shown| shown["reading"].to_string().contains("not respond"));

@@ -28,9 +28,6 @@ fn the_demo_holds_with_a_real_guest_and_leaves_nothing_behind() {
 #[test]
 fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_and_returns() {
     let test = "the pages of real guests";
-    if landfall_kit::rounds(0, 1) == 0 {
-        return landfall_kit::say_skipped(test, "it belongs to the long form");
-    }
     if System::made(test).is_none() || !crate::can_run(test) {
         return;
     }

@@ -75,9 +75,6 @@ fn a_scratch_file_that_fills_up_tells_and_then_fails_the_guests_write() {
 #[test]
 fn a_guest_that_panics_during_a_job_is_only_paused_and_holds_up_the_others() {
     let test = "a guest that panics during a job is only paused, and holds up the others";
-    if landfall_kit::rounds(0, 1) == 0 {
-        return landfall_kit::say_skipped(test, "it belongs to the long form");
-    }
     let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];
     let (machine, other) = (Machine::at(&site, host, "panics"), Machine::running(&site, host, "other", &["vda"]));

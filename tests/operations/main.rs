@@ -90,23 +90,27 @@ fn a_guest_outlives_all_that_happens_to_the_packages() {
 }
 
 #[test]
-fn hosts_with_their_own_kernels_live_through_a_disaster_under_apparmor_and_selinux() {
-    if landfall_kit::rounds(0, 1) == 0 {
-        return say_skipped("real hosts", "they take half an hour, and belong to the long form");
+fn hosts_with_their_own_kernels_live_through_a_disaster_under_apparmor() {
+    disaster_under("apparmor");
+}
+
+#[test]
+fn hosts_with_their_own_kernels_live_through_a_disaster_under_selinux() {
+    disaster_under("selinux");
+}
+
+fn disaster_under(security: &str) {
+    let image = format!("{FETCHED}/operations/hosts");
+    if !rustix::process::geteuid().is_root() || !Path::new(&image).join("root.raw").exists() {
+        return say_skipped("hosts with their own kernels", "they need root, and the image that ./test --slow makes");
     }
     let work = tempfile::Builder::new().prefix("landfall-hosts-").tempdir_in(FETCHED).unwrap();
-    let image = format!("{FETCHED}/operations/hosts");
-    succeeds(Command::new("tests/operations/hosts/image").arg(&image));
     let built = Command::new("packaging/build").env("PROGRAM", LANDFALL).env("OUT", work.path()).output().unwrap();
     assert!(built.status.success(), "{built:?}");
     let packages = String::from_utf8(built.stdout).unwrap();
-    for security in ["apparmor", "selinux"] {
-        let folder = work.path().join(security);
-        std::fs::create_dir(&folder).unwrap();
-        let mut story = Command::new("unshare");
-        story.args(["--net", "tests/operations/hosts/story", &image]).arg(folder);
-        succeeds(story.args([packages.lines().next().unwrap(), security]));
-    }
+    let mut story = Command::new("unshare");
+    story.args(["--net", "tests/operations/hosts/story", &image]).arg(work.path());
+    succeeds(story.args([packages.lines().next().unwrap(), security]));
 }
 
 #[test]

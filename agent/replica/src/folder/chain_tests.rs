@@ -109,12 +109,9 @@ fn an_overlay_takes_the_blocks_that_changed_and_little_more() {
     check_with_qemu(&store);
 }
 
-/// Of more than 4 GiB, so that the table of its reference counts has to grow and to move: long form only.
+/// Of more than 4 GiB, so that the table of its reference counts has to grow and to move.
 #[test]
 fn a_large_overlay_is_whole() {
-    if std::env::var_os("LANDFALL_LONG").is_none() {
-        return;
-    }
     const BYTES: u64 = 5 << 30;
     let folder = tempfile::tempdir().unwrap();
     let layout = layout::Layout::new(folder.path());
