@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use landfall_api::shapes::Utc;
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, as_soon_as, eventually};
 use landfall_kit::sim::SeededRandom;
 use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
@@ -215,7 +215,10 @@ fn a_restore_ends_rightly_whoever_is_killed_at_whichever_step() {
     for (round, (step, victim)) in [(1, 1), (2, 2), (2, 0), (3, 3)].into_iter().chain(drawn).enumerate() {
         println!("seed {}, round {round}: {victim} at {}", seed(), steps[step]);
         typed(p1, &format!("vm restore VM --before {} --yes --no-wait", times[round % 3]));
-        story.last_run(|run| !steps[..step].contains(&run["vms"][0]["step"].as_str().unwrap()));
+        as_soon_as(LONG, steps[step], || {
+            let run = p1.try_cli(["site", "status", "last"]);
+            run.is_ok_and(|run| !steps[..step].contains(&run["vms"][0]["step"].as_str().unwrap()))
+        });
         match victim {
             0 => p1.restart_agent(),
             1 => _ = p1.kill_with_argument("vm-service"),

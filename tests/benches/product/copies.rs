@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -41,7 +41,7 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
 fn with(stage: &Stage, vm: &Placed, copies: usize) -> Sample {
     let (node, asked) = (stage.p.node("p2"), stage.r.first());
     asked.cli(["settings", "set", &format!("copies={copies}")]);
-    eventually(LONG, &format!("{copies} in sync"), || {
+    as_soon_as(LONG, &format!("{copies} in sync"), || {
         let shown = asked.try_cli(["vm", "show", &vm.name]).map_err(|failure| failure.to_string())?;
         let members = shown["in_sync"].as_array().map_or(0, Vec::len);
         if members == copies { Ok(()) } else { Err(Value::from(members).to_string()) }

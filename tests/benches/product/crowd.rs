@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, as_soon_as, pair};
 use landfall_kit::table::{Aim, Row, Unit};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -45,7 +45,7 @@ pub fn rows() -> Vec<Row> {
     for name in &names {
         sender.cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "300"]);
     }
-    eventually(COPIED, "a first point of each VM", || match count - with_points_younger_than(sender, u64::MAX) {
+    as_soon_as(COPIED, "a first point of each VM", || match count - with_points_younger_than(sender, u64::MAX) {
         0 => Ok(()),
         left => Err(format!("{left} have none")),
     });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, as_soon_as};
 
 use super::stage::LONG;
 
@@ -42,14 +42,14 @@ pub fn cycles(node: &Node, vm: &str) -> Vec<Cycle> {
 
 /// Waits for the first cycle of `vm` whose point is after `point`.
 pub fn cycle_after(node: &Node, vm: &str, point: u64) -> Cycle {
-    eventually(LONG, &format!("a point of {vm} after {point}"), || {
+    as_soon_as(LONG, &format!("a point of {vm} after {point}"), || {
         cycles(node, vm).into_iter().find(|cycle| cycle.point > point)
     })
 }
 
 /// Waits for an event of `kind` about the VM `uuid` at `node`, later than `after`; how much later it was.
 pub fn event_after(node: &Node, kind: &str, uuid: &str, after: SystemTime) -> Duration {
-    eventually(LONG, &format!("{kind} at {}", node.name()), || {
+    as_soon_as(LONG, &format!("{kind} at {}", node.name()), || {
         let answer = node.call(["event", "tail", "--recent", "1000", "--no-follow", "-o", "json"]);
         answer.stdout.lines().find_map(|line| {
             let event: serde_json::Value = serde_json::from_str(line).ok()?;

@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, as_soon_as};
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::stage::{LONG, R_CAP, Stage, found, put};
@@ -47,7 +47,7 @@ fn off_by(stage: &Stage, source: &Image, nodes: &[&Node], limit: &[&str]) -> f64
         node.cli(["vm", "enable", &name, "--to", R_CAP].iter().chain(limit).copied().collect::<Vec<_>>());
     }
     for node in nodes {
-        eventually(LONG, "the first copy to be on its way", || {
+        as_soon_as(LONG, "the first copy to be on its way", || {
             let shown = node.try_cli(["vm", "show", &vm(node)]).map_err(|failure| failure.to_string())?;
             if shown["wire_bytes"].as_u64() >= Some(BEGUN) { Ok(()) } else { Err(shown.to_string()) }
         });

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Line, NodeSpec, Port, Relay, eventually, pair};
+use landfall_kit::process::{Cluster, Line, NodeSpec, Port, Relay, as_soon_as, pair};
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::journal::cycles;
@@ -48,6 +48,6 @@ fn copied_over(line: Line, source: &Image) -> f64 {
     put(node, "far", |disk| fs::copy(source.path(), disk).map(drop));
     found(node, "far");
     node.cli(["vm", "enable", "far", "--to", R_CAP, "--frequency", "30"]);
-    let cycle = eventually(LONG, "the first point", || cycles(node, "far").into_iter().next());
+    let cycle = as_soon_as(LONG, "the first point", || cycles(node, "far").into_iter().next());
     source.bytes() as f64 / f64::from(1 << 20) / cycle.took.as_secs_f64()
 }

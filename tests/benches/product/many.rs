@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, as_soon_as, pair};
 use landfall_kit::table::{Aim, Row, Unit};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -44,7 +44,7 @@ pub fn rows() -> Vec<Row> {
         found(vm.node, &vm.name);
         vm.node.cli(["vm", "enable", &vm.name, "--to", R_CAP, "--frequency", "30", "--recovery-points", "2"]);
     }
-    eventually(COPIED, "a first point of each VM", || match vms.iter().find(|vm| !vm.has_point()) {
+    as_soon_as(COPIED, "a first point of each VM", || match vms.iter().find(|vm| !vm.has_point()) {
         None => Ok(()),
         Some(vm) => Err(vm.name.clone()),
     });

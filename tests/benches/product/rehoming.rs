@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use landfall_kit::process::{VmFolder, eventually};
+use landfall_kit::process::{VmFolder, as_soon_as};
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::journal::{cycle_after, cycles, event_after};
@@ -50,7 +50,7 @@ fn lost(stage: &Stage, vm: &VmFolder) -> Duration {
     let lost = holder();
     let killed = SystemTime::now();
     stage.r.node(&lost).lose();
-    let home = eventually(LONG, "a new home", || Some(holder()).filter(|home| *home != lost));
+    let home = as_soon_as(LONG, "a new home", || Some(holder()).filter(|home| *home != lost));
     let took = event_after(stage.r.node(&home), "replica_receiving", &vm.uuid().to_string(), killed);
     cycle_after(p1, VM, last.point);
     took

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use landfall_api::client::{Answer, Client, Patience};
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, as_soon_as, pair};
 use landfall_proto::Refusal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -63,7 +63,7 @@ impl Stage {
 
     /// The owner of R's CAP.
     pub fn owner(&self) -> &Node {
-        let owner = eventually(LONG, "an owner of R", || {
+        let owner = as_soon_as(LONG, "an owner of R", || {
             self.r.nodes().iter().find_map(|node| self.r.owner_seen_by(node.name()))
         });
         self.r.node(&owner)
@@ -73,7 +73,7 @@ impl Stage {
     pub fn whole(&self) {
         self.r.start_agents();
         self.r.wait_formed();
-        eventually(LONG, "all of R to be up", || {
+        as_soon_as(LONG, "all of R to be up", || {
             let owner = self.r.owner_seen_by("r1").ok_or("no owner")?;
             let list = self.r.node(&owner).try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
             let nodes = list.as_array().into_iter().flatten();
@@ -139,7 +139,7 @@ pub fn put(node: &Node, name: &str, write: impl FnOnce(&Path) -> std::io::Result
 
 /// Waits until the VM service of `node` has found `vm` and looked at its images.
 pub fn found(node: &Node, vm: &str) {
-    eventually(LONG, &format!("{vm} to be found"), || {
+    as_soon_as(LONG, &format!("{vm} to be found"), || {
         let shown = node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
         if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
     });

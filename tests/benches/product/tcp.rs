@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
 
-use landfall_kit::process::{Cluster, NodeSpec, eventually, pair};
+use landfall_kit::process::{Cluster, NodeSpec, as_soon_as, pair};
 use landfall_kit::table::{Row, Unit};
 
 use super::journal::cycles;
@@ -44,7 +44,7 @@ fn copied(over_tcp: bool, source: &Image) -> f64 {
         put(node, vm, |disk| fs::copy(image.path(), disk).map(drop));
         found(node, vm);
         node.cli(["vm", "enable", vm, "--to", R_CAP, "--frequency", "30"]);
-        eventually(LONG, "the first point", || cycles(node, vm).into_iter().next())
+        as_soon_as(LONG, "the first point", || cycles(node, vm).into_iter().next())
     };
     // A small VM opens the connection, so that the wait for UDP is not counted.
     first_cycle("small", &image::make(1 << 20));

@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
 use landfall_replica::image::{Export, Readable, Source};
 
@@ -25,7 +25,7 @@ pub fn by_size() -> Vec<Row> {
         let (name, bytes) = (format!("disk-{gib}"), gib << 30);
         let machine = sites.paused(&name, &bytes.to_string());
         sites.enable(&name, "30");
-        eventually(LONG, "the first copy", || !cycles(p1, &name).is_empty());
+        as_soon_as(LONG, "the first copy", || !cycles(p1, &name).is_empty());
         let (mut own, mut bare) = (Sample::default(), Sample::default());
         for turn in 0..5 {
             p1.cli(["vm", "pause", &name]);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::process::{Cluster, as_soon_as, pair};
 use landfall_kit::table::{Aim, Row, Unit};
 use serde_json::Value;
 
@@ -33,11 +33,11 @@ pub fn rows() -> Vec<Row> {
     let all = |list: &Value, is_so: fn(&Value) -> bool| {
         list.as_array().into_iter().flatten().filter(|vm| is_so(vm)).count() == VMS
     };
-    eventually(LONG, "the VMs", || all(&p.first().cli(["site", "status"])["unprotected"], |vm| vm["fault"].is_null()));
+    as_soon_as(LONG, "the VMs", || all(&p.first().cli(["site", "status"])["unprotected"], |vm| vm["fault"].is_null()));
 
     let begun = Instant::now();
     assert_eq!(p.first().call_within(LONG, ["site", "protect"]).code, Some(0));
-    eventually(LONG, "two copies of each", || {
+    as_soon_as(LONG, "two copies of each", || {
         all(&r.first().cli(["vm", "list"]), |vm| vm["last_point_at"].is_string() && vm["in_sync"][1].is_string())
     });
     let protecting = begun.elapsed();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, as_soon_as};
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::disks::{self, GIB, scatter};
@@ -27,7 +27,7 @@ pub fn of_a_cycle() -> Vec<Row> {
         [(&with, "trail", "4"), (&without, "points", "4"), (&without, "bare", "0")].map(|(sites, vm, points)| {
             let (machine, p1) = (sites.paused(vm, "1G"), sites.p.first());
             let words = ["vm", "enable", vm, "--to", R_CAP, "--frequency", "900", "--recovery-points", points];
-            eventually(LONG, "the VM", || p1.try_cli(words));
+            as_soon_as(LONG, "the VM", || p1.try_cli(words));
             cycle(p1, vm, 0);
             (sites, machine, Sample::default())
         });

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, as_soon_as, pair};
 
 use super::disks::flush;
 use super::processor::{Cost, Meter};
@@ -87,13 +87,13 @@ impl Sites {
 
     pub fn enable(&self, vm: &str, frequency: &str) {
         let words = ["vm", "enable", vm, "--to", R_CAP, "--frequency", frequency];
-        eventually(SHORT, "the VM", || self.p.first().try_cli(words));
+        as_soon_as(SHORT, "the VM", || self.p.first().try_cli(words));
     }
 
     /// `vm enable --wait`, at a frequency that puts no cycle into the steps after it.
     pub fn first_copy(&self, vm: &str) -> (Cost, Cycle) {
         let p1 = self.p.first();
-        eventually(SHORT, "the VM to run", || {
+        as_soon_as(SHORT, "the VM to run", || {
             p1.try_cli(["vm", "show", vm]).is_ok_and(|vm| vm["vm_state"] != "stopped")
         });
         let cost = self.cost(|| wait_for(p1, &["vm", "enable", vm, "--to", R_CAP, "--frequency", "900"]));
@@ -104,8 +104,8 @@ impl Sites {
     pub fn change(&self, machine: &Machine<'_>, write: impl FnOnce()) -> (Cost, Cycle) {
         let (p1, vm) = (self.p.first(), machine.name.as_str());
         p1.cli(["vm", "pause", vm]);
-        eventually(SHORT, "the sender to pause", || p1.cli(["vm", "show", vm])["activity"] == "paused");
-        eventually(SHORT, "its job to end", || machine.host.virsh(&["domjobinfo", vm]).contains("None"));
+        as_soon_as(SHORT, "the sender to pause", || p1.cli(["vm", "show", vm])["activity"] == "paused");
+        as_soon_as(SHORT, "its job to end", || machine.host.virsh(&["domjobinfo", vm]).contains("None"));
         write();
         flush(machine);
         let number = cycles(p1, vm).len();
@@ -136,5 +136,5 @@ pub fn wait_for(node: &Node, words: &[&str]) {
 
 /// Waits for the cycle of `vm` that has this `number` in the log of `node`, from 0.
 pub fn cycle(node: &Node, vm: &str, number: usize) -> Cycle {
-    eventually(LONG, &format!("a point of {vm}"), || cycles(node, vm).get(number).copied())
+    as_soon_as(LONG, &format!("a point of {vm}"), || cycles(node, vm).get(number).copied())
 }

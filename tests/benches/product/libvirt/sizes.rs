@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
 use landfall_replica::image::zeroes::ZeroFile;
 
@@ -90,7 +90,7 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
     let mut reverse = Duration::ZERO;
     sites.cost(|| {
         // It is refused until the first site has learned of the failover. That wait does not depend on the disk.
-        eventually(LONG, "the reversal to be accepted", || {
+        as_soon_as(LONG, "the reversal to be accepted", || {
             accepted = Instant::now();
             r1.try_cli(["failover", "reverse", VM])
         });

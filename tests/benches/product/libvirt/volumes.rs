@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::disks::{self, GIB, WRITES, scatter};
@@ -90,10 +90,10 @@ fn time_off(sites: &Sites, machine: &Machine<'_>) -> f64 {
     let vm = machine.name.as_str();
     std::thread::scope(|scope| {
         scope.spawn(|| wait_for(sites.p.first(), &["failover", "planned", vm, "--yes"]));
-        eventually(LONG, "the VM to be asked", || machine.host.virsh(&["domstate", vm]) == "running");
+        as_soon_as(LONG, "the VM to be asked", || machine.host.virsh(&["domstate", vm]) == "running");
         machine.host.virsh(&["destroy", vm, "--graceful"]);
         let begun = Instant::now();
-        eventually(LONG, "the VM to run", || {
+        as_soon_as(LONG, "the VM to run", || {
             sites.away().try_virsh(&["domstate", vm]).is_ok_and(|state| state == "running")
         });
         let took = micros(begun.elapsed());

@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// How long to wait between two looks: short beside every deadline, long beside the cost of a look.
+/// The shortest and the longest pause between two looks: both are short beside every deadline.
 const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 thread_local! {
     static IS_WAITING: Cell<bool> = const { Cell::new(false) };
@@ -57,18 +58,45 @@ impl<T, E: fmt::Display> Outcome for Result<T, E> {
 /// When `deadline` has passed, with `what` was waited for and what the last look said. One look is always made after
 /// the deadline, so that a machine that stood still for a while fails nothing.
 #[track_caller]
-pub fn eventually<T: Outcome>(deadline: Duration, what: &str, mut look: impl FnMut() -> T) -> T::Value {
+pub fn eventually<T: Outcome>(deadline: Duration, what: &str, look: impl FnMut() -> T) -> T::Value {
+    wait(deadline, what, look, pause)
+}
+
+/// As [`eventually`], but always with the shortest pause: to measure a time, or to act within a short step.
+#[track_caller]
+pub fn as_soon_as<T: Outcome>(deadline: Duration, what: &str, look: impl FnMut() -> T) -> T::Value {
+    wait(deadline, what, look, |_, _| PAUSE)
+}
+
+/// A look that starts the command line costs 10 ms of a processor, so such looks get rarer as the wait gets longer.
+fn pause(waited: Duration, look_took: Duration) -> Duration {
+    (waited / 10).min(look_took * 10).clamp(PAUSE, PAUSE_MAX)
+}
+
+#[track_caller]
+fn wait<T: Outcome>(
+    deadline: Duration,
+    what: &str,
+    mut look: impl FnMut() -> T,
+    pause: fn(Duration, Duration) -> Duration,
+) -> T::Value {
     dawdle();
     let (begun, was_waiting) = (Instant::now(), IS_WAITING.replace(true));
     loop {
-        let late = begun.elapsed() >= deadline;
+        let waited = begun.elapsed();
         match look().outcome() {
             Ok(value) => {
                 IS_WAITING.set(was_waiting);
                 return value;
             }
-            Err(last) if late => panic!("after {:?}, still waiting for {what}: {last}", begun.elapsed()),
-            Err(_) => std::thread::sleep(PAUSE),
+            Err(last) if waited >= deadline => panic!("after {:?}, still waiting for {what}: {last}", begun.elapsed()),
+            Err(_) => std::thread::sleep(pause(waited, begun.elapsed() - waited)),
         }
     }
+}
+
+#[test]
+fn only_costly_looks_of_a_long_wait_get_rarer() {
+    let millis = |(waited, took)| pause(Duration::from_millis(waited), Duration::from_millis(took)).as_millis();
+    assert_eq!([(100, 15), (800, 15), (60_000, 500), (60_000, 1)].map(millis), [20, 80, 150, 20]);
 }

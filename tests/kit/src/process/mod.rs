@@ -25,7 +25,7 @@ mod wish;
 pub use cluster::{Cluster, ClusterBuilder};
 pub use command::{Answer, Failure};
 pub use entry::entry;
-pub use eventually::{Outcome, eventually};
+pub use eventually::{Outcome, as_soon_as, eventually};
 pub use family::Family;
 pub use folder::VmFolder;
 pub use limp::Limp;
