@@ -68,9 +68,11 @@ fn freezes(test: &str, with_late_freeze: bool) {
         eventually(LONG, "the guest to be thawed", || host.try_virsh(&["qemu-agent-command", MAIL, &run.to_string()]));
     };
     if with_late_freeze {
+        // Versions of libvirt differ in their words.
+        let is_unanswered = |said: &str| said.contains("not respond") || said.contains("didn't respond");
         in_guest("/bin/touch");
         p1.cli(["settings", "set", "application_points=1"]);
-        shows(p1, "the freeze to fail", |shown| shown["reading"].to_string().contains("not respond"));
+        shows(p1, "the freeze to fail", |shown| is_unanswered(&shown["reading"].to_string()));
         p1.cli(["settings", "set", "application_points=0"]);
         in_guest("/bin/rm");
         // Otherwise the guest is asked again only after five minutes.
