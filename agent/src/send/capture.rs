@@ -10,6 +10,7 @@ use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use landfall_vm::aside::{BrokeOff, aside};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::decide::send::disk_size;
@@ -102,9 +103,8 @@ pub async fn capture(
         run: frozen.run,
         stopped,
     };
-    let scanned = tokio::task::spawn_blocking(move || job.run()).await;
-    let scanned = scanned.map_err(|error| {
-        Refusal::new(Class::Failed, "scan", format!("the scan of the disks ended unexpectedly: {error}"))
+    let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
+        Refusal::new(Class::Failed, "scan", "the scan of the disks ended unexpectedly; the agent's log shows where")
     });
     let scanned = match scanned.and_then(|scanned| scanned) {
         Ok(scanned) => scanned,

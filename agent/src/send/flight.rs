@@ -2,6 +2,7 @@
 
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::{Code, Refusal};
+use landfall_vm::aside::{aside, wait};
 use tokio::sync::mpsc;
 
 use super::capture::discard;
@@ -103,13 +104,13 @@ impl Sender {
         let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
         let spool = self.sender_folder.spool();
         let mut wrapper = Wrapper::new(Purpose::ChangeSet, self.node.state().resolved_settings().compression);
-        tokio::task::spawn_blocking(move || {
+        drop(aside(move || {
             let mut read = || {
                 // The holder checks each extent's hash, and a refusal makes the sender take another instant.
                 let mut reader = ChangeSetReader::open(&spool)?.unhashed();
                 reader.skip_to(first)?;
                 while let Some(extent) = reader.next_extent()? {
-                    if ahead.blocking_send(Ok(wrapper.wrap(extent)?)).is_err() {
+                    if wait(ahead.send(Ok(wrapper.wrap(extent)?))).is_err() {
                         break;
                     }
                 }
@@ -118,9 +119,9 @@ impl Sender {
             };
             if let Err(refusal) = read() {
                 // If the session has ended, nothing needs the error.
-                drop(ahead.blocking_send(Err(refusal)));
+                drop(wait(ahead.send(Err(refusal))));
             }
-        });
+        }));
         extents
     }
 

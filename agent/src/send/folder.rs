@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
+use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::send::capture::discard;
@@ -35,7 +36,7 @@ impl SenderFolder {
     /// Waits for exclusive access to the files. The disk work of an ended sender continues for a while, and two writers
     /// would corrupt a file. Blocks.
     pub fn enter(&self) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.turn).blocking_lock_owned()
+        Arc::clone(&self.turn).try_lock_owned().unwrap_or_else(|_| wait(Arc::clone(&self.turn).lock_owned()))
     }
 
     /// The indexes.

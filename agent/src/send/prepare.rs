@@ -17,6 +17,7 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 
 use super::capture::{Base, SenderFolder, nanos};
@@ -289,8 +290,7 @@ async fn fill(
     let mut wrapper = Wrapper::new(Purpose::Fill, sender.node.state().resolved_settings().compression);
     let reading = tokio::spawn(blocking(move || {
         let mut sink = |extent: Extent| {
-            ahead
-                .blocking_send(wrapper.wrap(extent)?)
+            wait(ahead.send(wrapper.wrap(extent)?))
                 .map_err(|_| Refusal::new(Class::Failed, "session_ended", "the session has ended"))
         };
         let _turn = sender_folder.enter();

@@ -14,6 +14,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -166,8 +167,14 @@ struct Slice {
 }
 
 impl Slices {
+    /// Threads that read ahead come here too, and they are outside the runtime.
+    fn wait<F: Future>(&self, future: F) -> F::Output {
+        let _within = self.instants.runtime.enter();
+        wait(future)
+    }
+
     fn pause(&self, pause: Duration) {
-        self.instants.runtime.block_on(async { sleep(pause).await });
+        self.wait(async { sleep(pause).await });
     }
 
     /// Reads in the present slice, or in a new one if that is over. One read at a time leaves the guest its share.
@@ -205,8 +212,8 @@ impl Slices {
     }
 
     fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, runtime, states, vm, disk, busy, .. } = &self.instants;
-        let (standstill, instant) = runtime.block_on(busy.until_free(|| async {
+        let Instants { service, clock, states, vm, disk, busy, .. } = &self.instants;
+        let (standstill, instant) = self.wait(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
                 return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
@@ -216,7 +223,7 @@ impl Slices {
         match open_at(&instant.frozen.images, &instant.views, disk) {
             Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR) }),
             Err(refusal) => {
-                drop(runtime.block_on(standstill.end()));
+                drop(self.wait(standstill.end()));
                 Err(refusal)
             }
         }
@@ -226,7 +233,7 @@ impl Slices {
     fn end(&self, now: &mut Option<Slice>) {
         let Some(Slice { source, standstill, .. }) = now.take() else { return };
         drop(source);
-        if let Err(refusal) = self.instants.runtime.block_on(standstill.end()) {
+        if let Err(refusal) = self.wait(standstill.end()) {
             tracing::debug!(vm = %self.instants.vm, %refusal, "a slice has ended early");
         }
     }

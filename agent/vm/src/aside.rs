@@ -1,6 +1,10 @@
 //! Work that blocks, beside the runtime's own thread.
 
+use std::pin::{Pin, pin};
+use std::sync::OnceLock;
+
 use landfall_proto::{Class, Refusal};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
@@ -8,14 +12,42 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Debug)]
 pub struct BrokeOff;
 
-/// Runs `work` on a thread for such work, to its end whether or not anybody still waits for it.
+/// Where work runs in place of the runtime's threads. A simulator runs one piece at a time, so that a seed repeats.
+pub trait Threads: Send + Sync {
+    /// Begins `work`.
+    fn begin(&self, work: Box<dyn FnOnce() + Send>);
+    /// Holds the calling work until `future` is done.
+    fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>);
+}
+
+static THREADS: OnceLock<Box<dyn Threads>> = OnceLock::new();
+
+/// Has all later work of this process run on `threads`. Only the first call counts.
+pub fn replace_threads(threads: Box<dyn Threads>) {
+    drop(THREADS.set(threads));
+}
+
+/// Begins `work` on a thread for such work. It runs to its end whether or not anybody still waits for it.
 ///
 /// Each type that the runtime is handed has code of its own in the program, some kilobytes of it. So it is handed one.
-pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BrokeOff> {
+pub fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, BrokeOff>> {
     let (done, result) = oneshot::channel();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(done.send(work())));
-    spawn_blocking(work);
-    result.await.map_err(|_| BrokeOff)
+    match THREADS.get() {
+        Some(threads) => threads.begin(work),
+        None => drop(spawn_blocking(work)),
+    }
+    async { result.await.map_err(|_| BrokeOff) }
+}
+
+/// Waits for `future` within work that runs [`aside`]. Such work waits for the network, a timer or a task in no other way.
+pub fn wait<F: Future>(future: F) -> F::Output {
+    let Some(threads) = THREADS.get() else { return Handle::current().block_on(future) };
+    let mut output = None;
+    threads.wait(pin!(async { output = Some(future.await) }));
+    output.unwrap_or_else(|| unreachable!("the future is done"))
 }
 
 /// [`aside`] for the work of a VM service, whose log is beside its files.

@@ -13,6 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::change_set::ChangeSetWriter;
 use landfall_replica::image::extent::{self, Order};
 use landfall_replica::pack::Unpacker;
+use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -46,7 +47,7 @@ impl Failover {
         let writing = blocking(move || {
             let (mut writer, mut unpacker) = (writer.leaving(ROOM_KEPT), Unpacker::default());
             let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
-            while let Some(part) = parts.blocking_recv() {
+            while let Some(part) = wait(parts.recv()) {
                 match unpacker.whole(part)? {
                     DataRequest::Extent(extent) => {
                         extent::check(&extent, &sizes)?;

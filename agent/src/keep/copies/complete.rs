@@ -11,7 +11,7 @@ use landfall_proto::id::{Epoch, MemberId, NodeName, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
-use tokio::runtime::Handle;
+use landfall_vm::aside::wait;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
@@ -43,7 +43,6 @@ impl Receiver {
     /// by commit, it is applied and listed here, and the others are asked to follow. `own` is the local staging time.
     pub(crate) fn complete(
         &self,
-        handle: &Handle,
         of: (VmId, Epoch),
         store: &mut ReplicaStore,
         passing: &mut Passing,
@@ -53,7 +52,7 @@ impl Receiver {
         let log = store.staged_log();
         // A change set that is already being applied was staged by all nodes.
         let gathered = log.as_ref().map(|log| passing.gather(store, log, own));
-        handle.block_on(self.claim_point(of, gathered.as_ref(), allowed))?;
+        wait(self.claim_point(of, gathered.as_ref(), allowed))?;
         let point = self.apply_staged(of.0, store);
         self.replicas.record(of.0, of.1, store);
         let point = point?;
@@ -127,10 +126,10 @@ impl Receiver {
     /// The store of an admitted session, once no other node has frozen it. A node that joins the in-sync set freezes it
     /// for the last part of its copy, and must restart that part after [`COPY_PATIENCE`]. A replica transfer is not cut
     /// short.
-    pub(crate) fn thawed<'a>(&self, handle: &Handle, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
+    pub(crate) fn thawed<'a>(&self, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
         let begun = Instant::now();
         loop {
-            let locked = store.blocking_lock();
+            let locked = wait(store.lock());
             let joins = || self.node.state().replicas.get(&vm).is_some_and(|replica| replica.handover.is_none());
             if !locked.is_frozen() || !joins() {
                 return locked;
@@ -140,7 +139,7 @@ impl Receiver {
                 return locked;
             }
             drop(locked);
-            handle.block_on(sleep(THAW_CHECK));
+            wait(sleep(THAW_CHECK));
         }
     }
 
@@ -184,16 +183,16 @@ impl Receiver {
 
     /// Completes what is staged of a replica that this node holds, or has the other copies list what is listed here.
     async fn reconcile_one(&self, replica: &Replica) -> Result<(), Refusal> {
-        let (this, vm, epoch, handle) = (self.clone(), replica.vm.id, replica.epoch, Handle::current());
+        let (this, vm, epoch) = (self.clone(), replica.vm.id, replica.epoch);
         let store = self.replicas.store(replica).await?;
         let mut store = Arc::clone(&store).lock_owned().await;
         blocking(move || {
             let Some(epochs) = store.epochs_at(epoch) else { return Ok(()) };
             store.take_up(&epochs)?;
-            let mut passing = Passing::new(this.node.clone(), this.pending.clone(), handle.clone(), vm, epochs);
+            let mut passing = Passing::new(this.node.clone(), this.pending.clone(), vm, epochs);
             if store.state().staged_whole {
                 let mine = || this.holds(vm, epoch);
-                this.complete(&handle, (vm, epoch), &mut store, &mut passing, Duration::ZERO, &mine).map(drop)
+                this.complete((vm, epoch), &mut store, &mut passing, Duration::ZERO, &mine).map(drop)
             } else if store.state().staged.is_some() || passing.tell(&store) {
                 // A change set that is under way notifies them.
                 Ok(())

@@ -15,7 +15,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
-use tokio::runtime::Handle;
+use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{COPY_PATIENCE, Pending};
@@ -42,7 +42,6 @@ struct Link {
 pub struct Passing {
     node: Node,
     pending: Pending,
-    handle: Handle,
     vm: VmId,
     epochs: Epochs,
     links: BTreeMap<MemberId, Link>,
@@ -61,8 +60,8 @@ pub struct Gathered {
 
 impl Passing {
     /// Passing on for `vm`, to nobody yet. For a thread that may block.
-    pub fn new(node: Node, pending: Pending, handle: Handle, vm: VmId, epochs: Epochs) -> Self {
-        Self { node, pending, handle, vm, epochs, links: BTreeMap::new(), failed: BTreeMap::new() }
+    pub fn new(node: Node, pending: Pending, vm: VmId, epochs: Epochs) -> Self {
+        Self { node, pending, vm, epochs, links: BTreeMap::new(), failed: BTreeMap::new() }
     }
 
     fn others(&self) -> BTreeSet<MemberId> {
@@ -73,7 +72,6 @@ impl Passing {
     pub fn begin(&mut self, store: &ReplicaStore, set: &ChangeSet) {
         self.links.clear();
         self.failed.clear();
-        let handle = self.handle.clone();
         for member in self.others() {
             let asked = Instant::now();
             let gone = left(self.node.clone(), self.pending.clone(), self.vm, member);
@@ -84,7 +82,7 @@ impl Passing {
                 link.follows = true;
                 Ok(link)
             };
-            let begun = handle.block_on(async {
+            let begun = wait(async {
                 tokio::select! {
                     opened = opened => opened,
                     refusal = gone => Err(refusal),
@@ -117,10 +115,9 @@ impl Passing {
     }
 
     fn send_all(&mut self, request: &PassRequest) {
-        let handle = self.handle.clone();
         let (asked, mut failed) = (Instant::now(), Vec::new());
         for (member, link) in self.links.iter_mut().filter(|(_, link)| link.follows) {
-            if let Err(refusal) = handle.block_on(link.send(request)) {
+            if let Err(refusal) = wait(link.send(request)) {
                 failed.push((*member, refusal));
             }
         }
@@ -137,11 +134,10 @@ impl Passing {
     /// Waits until every other node has staged what is staged whole in `store`, or has had its time. `own` is how long
     /// staging took here: a node that gets everything only now may take as long, too.
     pub fn gather(&mut self, store: &ReplicaStore, log: &StagedLog, own: Duration) -> Gathered {
-        let handle = self.handle.clone();
         let mut gathered = Gathered::default();
         let begun = Instant::now();
         for member in self.others() {
-            match handle.block_on(self.gather_one(member, store, log, begun, own)) {
+            match wait(self.gather_one(member, store, log, begun, own)) {
                 Ok(()) => drop(gathered.have.insert(member)),
                 Err(refusal) => drop(gathered.lost.insert(member, refusal)),
             }
@@ -243,14 +239,13 @@ impl Passing {
 
     /// Notifies the other nodes that all have staged `tip`; does not wait until they have applied it.
     pub fn apply(&mut self, tip: Tip) {
-        let handle = self.handle.clone();
         for (_, mut link) in std::mem::take(&mut self.links) {
             if link.newest == Some(tip) {
                 continue;
             }
-            let sent = handle.block_on(link.send(&PassRequest::Apply(tip)));
+            let sent = wait(link.send(&PassRequest::Apply(tip)));
             let (pending, vm) = (self.pending.clone(), self.vm);
-            handle.spawn(async move {
+            tokio::spawn(async move {
                 let answered = async { sent.is_ok() && matches!(link.receive().await, Ok(PassAnswer::Applied(_))) };
                 if !timeout(APPLY_DEADLINE, answered).await.unwrap_or(false) {
                     pending.unnotified(vm);
@@ -261,10 +256,9 @@ impl Passing {
 
     /// Has the other nodes list what this one lists, without passing anything on; whether all do now.
     pub fn tell(&mut self, store: &ReplicaStore) -> bool {
-        let handle = self.handle.clone();
         let by = Instant::now() + TELL_PATIENCE;
         let others = self.others();
-        others.into_iter().all(|member| match handle.block_on(self.open(member, store, by)) {
+        others.into_iter().all(|member| match wait(self.open(member, store, by)) {
             Ok(_) => true,
             Err(refusal) => {
                 tracing::debug!(vm = %self.vm, %member, %refusal, "a copy could not be notified which points to list");

@@ -13,6 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::changes::changes;
 use landfall_replica::image::tree::MAX_DISKS;
 use landfall_replica::pack::{Carried, Packer};
+use landfall_vm::aside::wait;
 use quinn::SendStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -78,7 +79,7 @@ impl Receiver {
             let (_reading, mut extents) = (reading, 0);
             let send = |answer| {
                 let is_newest = !*replaced.borrow();
-                let sent = (is_newest && found.blocking_send(answer).is_ok()).then_some(());
+                let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
                 sent.ok_or_else(|| Refusal::new(Class::Unreachable, "copy_broken", "another session has begun"))
             };
             changes(&old, &new, &disks, &mut |extent| {

@@ -9,7 +9,7 @@ use landfall_replica::folder::Begun;
 use landfall_replica::image::extent;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::pack::Unpacker;
-use tokio::runtime::Handle;
+use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -24,20 +24,18 @@ impl Receiver {
     /// Works off the requests of one session on a thread that may block.
     pub(super) fn land(
         &self,
-        handle: &Handle,
         admitted: &Admitted,
         mut requests: mpsc::Receiver<DataRequest>,
         answers: &mpsc::Sender<DataAnswer>,
     ) {
         let (mut receiving, mut unpacker) = (false, Unpacker::default());
         let (node, pending) = (self.node.clone(), self.pending.clone());
-        let mut passing = Passing::new(node, pending, handle.clone(), admitted.vm, admitted.epochs);
+        let mut passing = Passing::new(node, pending, admitted.vm, admitted.epochs);
         let mut meter = Meter::new(self.replicas.clone(), admitted.vm);
-        while let Some(request) = requests.blocking_recv() {
+        while let Some(request) = wait(requests.recv()) {
             let request = unpacker.whole(request);
             let content = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
-            let answer = match request
-                .and_then(|request| self.land_one(handle, admitted, (&mut passing, &mut meter), request))
+            let answer = match request.and_then(|request| self.land_one(admitted, (&mut passing, &mut meter), request))
             {
                 Ok(answer) => {
                     if content && !receiving {
@@ -57,7 +55,7 @@ impl Receiver {
             };
             if let Some(answer) = answer {
                 let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
-                if answers.blocking_send(answer).is_err() || last {
+                if wait(answers.send(answer)).is_err() || last {
                     return;
                 }
             }
@@ -74,13 +72,12 @@ impl Receiver {
 
     fn land_one(
         &self,
-        handle: &Handle,
         admitted: &Admitted,
         (passing, meter): (&mut Passing, &mut Meter),
         request: DataRequest,
     ) -> Result<Option<DataAnswer>, Refusal> {
         let Admitted { vm, epochs, store, .. } = admitted;
-        let mut store = self.thawed(handle, *vm, store);
+        let mut store = self.thawed(*vm, store);
         match request {
             // Copies of an older version would take the disk for a new one, so everything must come.
             DataRequest::Compare { disk, count, .. }
@@ -132,9 +129,9 @@ impl Receiver {
                 passing.end(extents);
                 store.finish(epochs, extents)?;
                 let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
-                let point = self.complete(handle, of, &mut store, passing, own, &|| self.check(admitted, false))?;
+                let point = self.complete(of, &mut store, passing, own, &|| self.check(admitted, false))?;
                 meter.restart(0);
-                let confirmed = handle.block_on(self.confirmed.ensure(&self.node));
+                let confirmed = wait(self.confirmed.ensure(&self.node));
                 Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
             }
             DataRequest::FillPacked(_) | DataRequest::ExtentPacked(_) | DataRequest::Bye => Ok(None),

@@ -25,9 +25,9 @@ use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_vm::aside::aside;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
-use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -208,9 +208,9 @@ impl Receiver {
         let epochs = Epochs { assignment: epoch, cluster, sender };
         let points = replica.recovery_points;
         let mut guard = Arc::clone(&store).lock_owned().await;
-        let (this, handle) = (self.clone(), Handle::current());
+        let this = self.clone();
         let stood = blocking(move || {
-            let state = this.stand(&handle, (vm, epochs), &mut guard, (points, &disks, &known));
+            let state = this.stand((vm, epochs), &mut guard, (points, &disks, &known));
             // Afterwards, because a lower number of points makes room.
             let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));
             Ok((guard, state))
@@ -232,7 +232,6 @@ impl Receiver {
     /// is completed, never dropped. Blocks.
     fn stand(
         &self,
-        handle: &Handle,
         (vm, epochs): (VmId, Epochs),
         store: &mut ReplicaStore,
         (points, disks, known): (u8, &[DiskSpec], &[Point]),
@@ -251,9 +250,9 @@ impl Receiver {
             self.replicas.listed(vm, store);
             return Ok(store.state());
         }
-        let mut passing = Passing::new(self.node.clone(), self.pending.clone(), handle.clone(), vm, epochs);
+        let mut passing = Passing::new(self.node.clone(), self.pending.clone(), vm, epochs);
         let mine = || self.holds(vm, epochs.assignment);
-        self.complete(handle, (vm, epochs.assignment), store, &mut passing, Duration::ZERO, &mine)?;
+        self.complete((vm, epochs.assignment), store, &mut passing, Duration::ZERO, &mine)?;
         Ok(store.state())
     }
 
@@ -271,8 +270,7 @@ impl Receiver {
         let (requests, incoming) = mpsc::channel(FRAMES_AHEAD);
         let (outgoing, mut answers) = mpsc::channel(FRAMES_AHEAD);
         let this = self.clone();
-        let handle = Handle::current();
-        let landing = tokio::task::spawn_blocking(move || this.land(&handle, &admitted, incoming, &outgoing));
+        let landing = aside(move || this.land(&admitted, incoming, &outgoing));
         let reading = async {
             loop {
                 let request = frame::receive_sized::<DataRequest, _>(&mut receive, most).await?;
@@ -313,7 +311,7 @@ impl Receiver {
             _ = replaced.wait_for(|replaced| *replaced) => Ok(()),
         };
         drop(requests);
-        drop(landing.await);
+        _ = landing.await;
         ended
     }
 

@@ -16,6 +16,7 @@ use landfall_proto::message::control::ProofFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 
 use crate::keep::replicas::Replicas;
@@ -179,7 +180,7 @@ impl Elapsing for Waits {
     }
 
     fn sleep(&self, time: Duration) {
-        std::thread::sleep(time);
+        wait(tokio::time::sleep(time));
     }
 }
 

@@ -11,6 +11,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::trail::Replay;
+use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -72,7 +73,7 @@ impl Replicas {
         let (reading, epoch) = (self.read(vm), replica.epoch);
         let listed = blocking(move || {
             let (_reading, replayed) = (reading, replay.run()?);
-            let mut store = store.blocking_lock();
+            let mut store = wait(store.lock());
             this.chosen.hold(vm, sequence, Instant::now());
             store.list_replayed(replayed)?;
             if this.node.state().replicas.contains(&vm) {
