@@ -20,7 +20,6 @@ use crate::{Agent, Seams};
 use landfall_api::events::Happening;
 use landfall_api::server::{LocalSocket, serve};
 use landfall_api::shapes::Operations;
-use landfall_vm::attach::service_socket;
 use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
 use landfall_vm::config::{Faults, NodeConfig, NodeFile};
 use landfall_vm::service::VmService;
@@ -70,14 +69,12 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
             .unwrap_or_else(|refusal| tracing::warn!(%refusal, "only root can use the socket"));
     }
     let vm_path = config.vm_service.as_ref().map(|service| service.path.clone());
-    let service = vm_path.as_ref().map(|path| Arc::new(Remote::new(service_socket(path))) as Arc<dyn VmService>);
+    let service = config.vm_service.as_ref().map(|service| Arc::new(Remote::of(service)) as Arc<dyn VmService>);
     let agent = Agent::start_from(loaded, Seams::machine(), service).await?;
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
     let operations = operations::of(&agent);
     tokio::spawn(systemd::report(operations.clone()));
-    tokio::spawn(operations::watch_peers(agent.clone()));
-    tokio::spawn(operations::stay_reachable(agent.clone()));
-    tokio::spawn(operations::record_findings(agent.clone()));
+    tokio::spawn(operations::watch(agent.clone()));
     if let Some(address) = metrics {
         tokio::spawn(serve_metrics(address, operations.clone()));
     }

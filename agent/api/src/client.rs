@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,8 +15,8 @@ use landfall_vm::attach::transport::{self, Connection, Event, EventStream, Fault
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::server::KEEP_ALIVE;
-use crate::shapes::Failure;
+use crate::server::{InProcess, KEEP_ALIVE};
+use crate::shapes::{Failure, Operations};
 
 /// For how long a request without a wait may take: an agent without a quorum says so well before.
 const QUICK: Duration = Duration::from_secs(30);
@@ -47,12 +48,19 @@ pub enum Patience {
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
+    /// The agent, if it is in this process.
+    agent: Option<Arc<InProcess>>,
 }
 
 impl Client {
     /// A client of the agent at `socket`; nothing is opened yet.
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self { socket, agent: None }
+    }
+
+    /// A client of an agent in this process. No socket is used.
+    pub fn in_process(operations: Arc<dyn Operations>) -> Self {
+        Self { socket: PathBuf::new(), agent: Some(Arc::new(InProcess::new(operations))) }
     }
 
     /// Sends a request and returns its answer; a refusal of the agent comes back as it was.
@@ -103,7 +111,13 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(Response<Incoming>, Connection), Refusal> {
-        let sent = async { transport::send(&self.socket, transport::request(method, path, body)?).await };
+        let sent = async {
+            let request = transport::request(method, path, body)?;
+            match &self.agent {
+                Some(agent) => transport::send_on(agent.connect(), request).await,
+                None => transport::send(&self.socket, request).await,
+            }
+        };
         sent.await.map_err(|fault| self.failed(fault))
     }
 

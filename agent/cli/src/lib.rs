@@ -24,7 +24,8 @@ mod table;
 
 use std::ffi::OsString;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{CommandFactory, FromArgMatches, Parser};
+use landfall_api::client::Client;
 use landfall_proto::{Class, Refusal};
 
 use command::{Cli, Command};
@@ -56,6 +57,16 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console,
             console.message(&error.render().to_string());
             return Class::Usage.exit_code();
         }
+        Err(error) => Err(command::usage(&error).into()),
+    };
+    finish(console, outcome)
+}
+
+/// [`run`] for a command that an agent answers, on the caller's runtime and with the caller's `client`.
+pub async fn run_with(client: Client, arguments: Vec<OsString>, console: &mut Console) -> u8 {
+    console.choose_failure_format(asks_for_json(&arguments));
+    let outcome = match Cli::try_parse_from(arguments) {
+        Ok(Cli { output, command, .. }) => Box::pin(ask(command, Session::new(client, output, console))).await,
         Err(error) => Err(command::usage(&error).into()),
     };
     finish(console, outcome)
@@ -97,7 +108,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), En
             let runtime = runtime.map_err(|error| {
                 Refusal::new(Class::Failed, "no_runtime", format!("the async runtime cannot start: {error}"))
             })?;
-            runtime.block_on(ask(asked, Session::new(socket, output, console)))
+            runtime.block_on(ask(asked, Session::new(Client::new(socket), output, console)))
         }
     }
 }

@@ -1,13 +1,13 @@
 //! One command's exchange with an agent: send the request, wait, print the answer.
 
 use std::io;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hyper::Method;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use crate::amount::seconds;
 use crate::console::{Console, Format};
@@ -61,8 +61,8 @@ pub(super) struct Session<'a> {
 type ProgressLine = fn(&Answer) -> Option<String>;
 
 impl<'a> Session<'a> {
-    pub(super) fn new(socket: PathBuf, format: Format, console: &'a mut Console) -> Self {
-        Self { client: Client::new(socket), format, console, watched: None }
+    pub(super) fn new(client: Client, format: Format, console: &'a mut Console) -> Self {
+        Self { client, format, console, watched: None }
     }
 
     /// The client of the agent.

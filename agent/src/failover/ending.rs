@@ -12,7 +12,7 @@ use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
 use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
 use landfall_replica::folder::closing::{End, Host};
 use landfall_replica::folder::run::has_failovers;
-use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK, is_libvirt};
+use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
@@ -44,9 +44,9 @@ pub(super) async fn uses_of_others(node: &Node, vm: VmId) -> Uses {
     Ok(uses)
 }
 
-/// What is known of this host when a run of `replica` ends.
-pub(super) fn host(replica: &Replica, uses: Uses) -> Host {
-    let own_disks: &[&str] = if is_libvirt(&replica.vm.launch.command) { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
+/// What is known of this host when a run ends.
+pub(super) async fn host(node: &Node, uses: Uses) -> Host {
+    let own_disks: &[&str] = if node.vms.defines_vms().await == Ok(true) { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
     Host { uses, own_disks }
 }
 
@@ -58,7 +58,7 @@ impl Failover {
         id: PromotionId,
         end: End,
     ) -> Result<Option<Refusal>, Refusal> {
-        let host = host(replica, uses(&self.node, replica.vm.id).await);
+        let host = host(&self.node, uses(&self.node, replica.vm.id).await).await;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
         self.replicas.record(replica.vm.id, replica.epoch, &store);
@@ -67,7 +67,7 @@ impl Failover {
 
     /// Ends the failovers whose VM is gone from this node.
     pub(super) async fn close_failovers(&self, replica: &Replica, end: End, uses: Uses) -> Result<(), Refusal> {
-        let (vm, host) = (replica.vm.id, host(replica, uses));
+        let (vm, host) = (replica.vm.id, host(&self.node, uses).await);
         let is_surprise = !matches!(end, End::GaveWay);
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;

@@ -23,7 +23,7 @@ use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
-use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -32,7 +32,7 @@ use super::ending::{expiry, uses};
 use super::new_images::{Objections, Renewal, check_room, said};
 use super::own_disks::{Fit, none_here, regained};
 use super::runs::Wanted;
-use super::volumes::{NOT_WRITABLE, on_volumes};
+use super::volumes::NOT_WRITABLE;
 use super::{Failover, RETRY_PAUSE};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::node::blocking::blocking;
@@ -161,7 +161,7 @@ impl Failover {
             }
         }
         // A command takes all its disks from one place.
-        if is_libvirt(&run.replica.vm.launch.command) || !own.disks.is_empty() {
+        if self.node.vms.defines_vms().await? || !own.disks.is_empty() {
             own.excluded = self.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
         }
         if !own.excluded.is_empty() {
@@ -200,7 +200,7 @@ impl Failover {
             let is_final = !why.is_retryable() || tries == TRIES;
             let is_about_disk = why.code == ONLY_COPY || (why.code == NOT_WRITABLE && is_final);
             let changed = why.field.as_deref().filter(|_| is_about_disk).and_then(|disk| disk.parse().ok());
-            if is_libvirt(&replica.vm.launch.command)
+            if self.node.vms.defines_vms().await?
                 && changed.is_some_and(|disk| objections.insert(disk, why.message.clone()).is_none())
             {
                 continue;
@@ -231,7 +231,7 @@ impl Failover {
         }
         // A VM that a failback takes along has never left.
         let left_by = state.lineage(vm).unwrap_or(PromotionId(0));
-        let may_get_new = is_libvirt(&replica.vm.launch.command);
+        let may_get_new = self.node.vms.defines_vms().await?;
         let (missing, until) = (none_here(&self.node), expiry(&self.node));
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, old, to, earlier) = blocking(move || {
@@ -297,9 +297,7 @@ impl Failover {
         let unfinished: Vec<_> = old.unfinished().into_iter().filter(|half| !images.contains(half)).collect();
         let reserved = Reservation { images: [images.clone(), unfinished].concat(), terms: terms.clone() };
         service.reserve_images(vm, &reserved).await?;
-        // The directory service bars only what it writes itself.
-        let is_shared = is_libvirt(&replica.vm.launch.command);
-        let shared = if is_shared { on_volumes(reserved.images).await? } else { Vec::new() };
+        let shared = self.shared(&reserved.images).await?;
         let opened = async {
             self.bar_everywhere(vm, old.left_by, &shared).await?;
             self.open_for_writing(vm, &images, &terms, volumes).await

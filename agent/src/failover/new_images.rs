@@ -13,7 +13,7 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable};
-use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
+use landfall_vm::launching::is_disk_of_guest;
 
 use super::Failover;
 use super::ending::uses_of_others;
@@ -86,7 +86,8 @@ impl Failover {
         mut objections: Objections,
     ) -> Result<(Vec<Renewal>, Volumes), Refusal> {
         // A command names its disks itself.
-        disks.retain(|disk| is_libvirt(&vm.launch.command) && is_disk_of_guest(disk.target.as_str()));
+        let defines_vms = self.node.vms.defines_vms().await?;
+        disks.retain(|disk| defines_vms && is_disk_of_guest(disk.target.as_str()));
         if disks.is_empty() {
             return Ok((Vec::new(), volumes));
         }

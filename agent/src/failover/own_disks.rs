@@ -11,7 +11,7 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable};
 use landfall_store::State;
-use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
 use landfall_vm::service::VmRole;
 
@@ -98,7 +98,7 @@ impl Failover {
         let state = self.node.state();
         let sent = disks.iter().filter(|disk| !excluded(&state, vm.id).contains(&disk.target)).count();
         // A command names its disks itself, so it cannot take some from elsewhere.
-        if !is_libvirt(&vm.launch.command) && (images.len() != count || images.len() != sent) {
+        if !self.node.vms.defines_vms().await? && (images.len() != count || images.len() != sent) {
             return Err(unusable("it has other disks than when it left".to_owned()));
         }
         let uses = uses_of_others(&self.node, vm.id).await;
@@ -117,7 +117,7 @@ impl Failover {
     ) -> Result<Vec<DiskTarget>, Refusal> {
         let mut disks = excluded(&self.node.state(), replica.vm.id).to_vec();
         disks.retain(has);
-        if disks.is_empty() || !is_libvirt(&replica.vm.launch.command) {
+        if disks.is_empty() || !self.node.vms.defines_vms().await? {
             return Ok(disks);
         }
         let terms = self.terms(replica).await?;
@@ -142,9 +142,10 @@ impl Failover {
         stand_ins.retain(has);
         let mut wanted = disks.clone();
         wanted.retain(|disk| !stand_ins.contains(&disk.target));
+        let defines_vms = self.node.vms.defines_vms().await?;
         let (is_whole, mut notes) = match self.plan_images(spec, old, (disks, wanted)).await {
             Ok(planned) => planned,
-            Err(why) if !is_libvirt(&spec.launch.command) => return Ok(vec![from_replica(&why)]),
+            Err(why) if !defines_vms => return Ok(vec![from_replica(&why)]),
             Err(why) => (false, vec![from_replica(&why)]),
         };
         notes.extend(

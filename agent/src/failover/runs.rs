@@ -25,14 +25,10 @@ use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::OwnDisks;
-use landfall_vm::launching::is_libvirt;
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
-
-/// The id of this boot: nothing from an earlier boot still runs.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// What is to run.
 #[derive(Clone)]
@@ -232,17 +228,17 @@ impl Failover {
         let run_as = Some(Startup { test: run.test, command, images, seed: network.seed });
         let mut terms = self.terms(&run.replica).await?;
         terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
-        if is_libvirt(&launch.command) {
+        if self.node.vms.abilities().await?.connects_tests {
             terms.in_drill = self.test_networks.plug(&self.node, vm.id, run.id).await?;
         }
         self.register(run, spec, run_as, &terms).await?;
-        let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();
+        let boot = service.boot_id();
         if self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
             // Stopping it tells the service that it is not to be started when it becomes this node's own.
             self.stop(service.as_ref(), run.vm()).await?;
-            folder.record_start(boot.trim())?;
+            folder.record_start(&boot)?;
         }
-        if startable && folder.started_in().as_deref() != Some(boot.trim()) {
+        if startable && folder.started_in().as_ref() != Some(&boot) {
             // It may have been taken back while it waited for its turn.
             let mut stands = false;
             let start = async {
@@ -253,7 +249,7 @@ impl Failover {
             if !stands {
                 return Ok(());
             }
-            folder.record_start(boot.trim())?;
+            folder.record_start(&boot)?;
             let what = if run.test { "a test of" } else { "the failed-over" };
             let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);

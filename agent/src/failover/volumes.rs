@@ -51,6 +51,11 @@ fn shown(image: &Image) -> String {
 }
 
 impl Failover {
+    /// Those of `images` that other nodes must bar. A service without definitions bars only what it writes itself.
+    pub(super) async fn shared(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
+        if self.node.vms.defines_vms().await? { on_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
+    }
+
     /// The other nodes that run VMs. Below level 5 none can bar a volume for this one.
     fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
         let me = self.node.me;

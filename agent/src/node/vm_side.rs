@@ -132,6 +132,11 @@ impl VmSide {
         self.abilities.get_or_try_init(|| service.abilities()).await.copied()
     }
 
+    /// [`Abilities::defines_vms`].
+    pub async fn defines_vms(&self) -> Result<bool, Refusal> {
+        Ok(self.abilities().await?.defines_vms)
+    }
+
     /// Asks what the service can do as soon as it attaches: when that is needed, it may be busy or stopped.
     pub fn learn_abilities(&self) {
         if !self.abilities.initialized() {

@@ -18,9 +18,9 @@ mod storing;
 mod time_zone;
 mod watching;
 
-pub use reachable::stay_reachable;
-pub use site::record_findings;
-pub use watching::watch_peers;
+use reachable::stay_reachable;
+use site::record_findings;
+use watching::watch_peers;
 
 use std::sync::Arc;
 
@@ -432,4 +432,13 @@ impl Operations for Agent {
 pub fn of(agent: &Agent) -> Arc<dyn Operations> {
     agent.name_replicas();
     Arc::new(agent.clone())
+}
+
+/// Watches the other sites, stays reachable for them, and records findings. Never ends.
+pub async fn watch(agent: Agent) {
+    tokio::join!(
+        Box::pin(watch_peers(agent.clone())),
+        Box::pin(stay_reachable(agent.clone())),
+        Box::pin(record_findings(agent))
+    );
 }

@@ -21,7 +21,7 @@ use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
-use landfall_vm::launching::is_libvirt;
+use landfall_vm::launching::Starter;
 
 use super::doctor;
 use crate::Agent;
@@ -157,11 +157,11 @@ impl SiteOperations for Agent {
             return Err(mismatched("its node"));
         };
         let (node, running) = (name(&state, test.node), test_vm(test.id));
-        let console = format!("on {node}: `virt-viewer {running}` or `virsh console {running}`");
+        let console = vm.spec().and_then(|spec| Starter::of(&spec.launch.command).console(running));
         Ok(GuestStatus {
             has_agent: signs != GuestSigns::Unaskable,
             proof: if let GuestSigns::Answers(proof) = signs { Some(proof) } else { None },
-            console: vm.spec().filter(|spec| is_libvirt(&spec.launch.command)).map(|_| console),
+            console: console.map(|commands| format!("on {node}: {commands}")),
         })
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{GuestNetwork, Readdressing, SiteChange};
-use landfall_vm::launching::is_libvirt;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
 
@@ -35,9 +34,12 @@ pub(super) async fn learn(node: &Node) {
     loop {
         rhythm.tick().await;
         let (state, Some(reports)) = (node.state(), node.vms.vms()) else { continue };
+        if node.vms.defines_vms().await != Ok(true) {
+            continue;
+        }
         let is_asked = |report: &&VmReport| {
             let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
-            let runs = report.state == VmState::Running && is_libvirt(&report.vm.launch.command);
+            let runs = report.state == VmState::Running;
             is_sent && runs && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
         };
         let mut before = std::mem::take(&mut asked);

@@ -19,12 +19,22 @@ pub struct Abilities {
     pub reads_by_instants: bool,
     /// Guests can be asked to bring their file systems to rest.
     pub application_points: bool,
+    /// A VM is a definition that names each of its disks, and that travels in the disk `machine`. So one disk can get
+    /// another image, volumes can be barred, and several hosts may have a definition of the same VM.
+    pub defines_vms: bool,
+    /// The adapters of a test can be connected to the agent's test network.
+    pub connects_tests: bool,
 }
 
 impl Abilities {
     /// Those of a service whose running VMs are read only in instants.
     pub fn reading_by_instants(application_points: bool) -> Self {
-        Self { reads_by_instants: true, application_points }
+        Self { reads_by_instants: true, application_points, ..Self::default() }
+    }
+
+    /// These, and those that the `libvirt` service has always had but declares only since version 0.4.0.
+    pub(crate) fn with_those_of_libvirt(self) -> Self {
+        Self { defines_vms: true, connects_tests: true, ..self }
     }
 }
 

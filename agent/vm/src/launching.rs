@@ -4,7 +4,7 @@
 //! commands do; so an agent that knows nothing of libvirt refuses such a VM before it is stopped at its own site: the
 //! program `libvirt` is missing there.
 
-use landfall_proto::id::{DiskTarget, NodeName};
+use landfall_proto::id::{DiskTarget, NodeName, VmId};
 use landfall_proto::model::{Launch, LaunchImage};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -41,6 +41,11 @@ impl<'a> Starter<'a> {
             _ if is_libvirt(command) => Self::Libvirt,
             _ => Self::Program(command),
         }
+    }
+
+    /// The commands that show the console of `vm` on its host, if there are any.
+    pub fn console(self, vm: VmId) -> Option<String> {
+        (self == Self::Libvirt).then(|| format!("`virt-viewer {vm}` or `virsh console {vm}`"))
     }
 
     /// The command that a plan shows; empty if none is run.

@@ -21,9 +21,14 @@ pub(crate) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
     replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
 }
 
+/// The same for the service of `vm_path`.
+pub fn definition_file(vm_path: &Path, vm: VmId, id: PromotionId) -> PathBuf {
+    file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)
+}
+
 /// The definition that `vm` had when the service of `vm_path` set it aside for the promotion `id`. Blocks.
 pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
-    fs::read_to_string(file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)).ok()
+    fs::read_to_string(definition_file(vm_path, vm, id)).ok()
 }
 
 /// The last definition with which each VM was set aside. Blocks.

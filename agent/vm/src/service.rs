@@ -31,6 +31,9 @@ pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// How often a guest is asked to shut down: one that is still starting does not notice its power button.
 pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
+/// Where Linux has the id of this boot.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
 /// The code with which [`VmService::can_run`] refuses a VM that starts here, but without something that it needs.
 pub const MISSING_AT_REPLICA: &str = "missing_at_replica";
 /// The code of the note that names the files of its host that travel with a VM.
@@ -245,6 +248,11 @@ pub trait VmService: Send + Sync + 'static {
     /// Lists or copies a file of a guest.
     async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
         crate::guest_files::read(asked).await
+    }
+
+    /// A text that changes with each boot of this host. No VM that an earlier boot has started still runs.
+    fn boot_id(&self) -> String {
+        std::fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned()
     }
 
     /// Ends every freeze: the agent that asked for them is gone. What it reads through one is no instant any more.

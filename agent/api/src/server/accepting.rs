@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::net::UnixStream;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -66,6 +66,31 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
     }
 }
 
+/// The API of an agent in this process, without a socket. Its callers count as root.
+#[derive(Debug)]
+pub(crate) struct InProcess {
+    router: Router,
+    slots: ConnectionSlots,
+    end: watch::Sender<bool>,
+}
+
+impl InProcess {
+    pub(crate) fn new(operations: Arc<dyn Operations>) -> Self {
+        let end = watch::Sender::new(false);
+        Self { router: routes::router(operations, end.subscribe()), slots: ConnectionSlots::default(), end }
+    }
+
+    /// Opens a connection. Without a free slot it is closed immediately.
+    pub(crate) fn connect(&self) -> DuplexStream {
+        let (client, server) = duplex(HEAD_MAX);
+        if let Some(slot) = self.slots.open() {
+            let caller = Caller { uid: 0, pid: None };
+            tokio::spawn(connection(server, slot, caller, self.router.clone(), self.end.subscribe()));
+        }
+        client
+    }
+}
+
 /// The slots for connections.
 #[derive(Debug)]
 struct ConnectionSlots {
@@ -107,7 +132,7 @@ fn is_allowed(caller: &Caller) -> bool {
 
 /// Serves one connection of `caller`.
 async fn connection(
-    stream: UnixStream,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     slot: ConnectionSlot,
     caller: Caller,
     router: Router,

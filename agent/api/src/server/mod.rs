@@ -22,6 +22,7 @@ mod routes;
 mod socket;
 pub(crate) mod tcp;
 
+pub(crate) use accepting::InProcess;
 pub use accepting::serve;
 pub use limits::KEEP_ALIVE;
 pub use socket::LocalSocket;

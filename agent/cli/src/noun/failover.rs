@@ -1,11 +1,12 @@
 //! `landfall failover`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
+use tokio::time::Instant;
 
 use super::rewind::Chosen;
 use super::{failover_text, vm_brief};

@@ -1,7 +1,7 @@
 //! A site run at the command line: its confirmation, and watching it to its result.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
@@ -12,6 +12,7 @@ use landfall_api::shapes::run::{
 use landfall_api::shapes::vm::{VmRole, VmStatus};
 use landfall_api::shapes::wait::timed_out;
 use landfall_proto::{Class, Refusal};
+use tokio::time::Instant;
 
 use super::site_text;
 use crate::session::{Ended, Session};

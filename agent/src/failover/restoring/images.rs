@@ -11,7 +11,7 @@ use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_vm::launching::{is_disk_of_guest, is_libvirt};
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, Terms, VmReport, VmRole, VmState};
 use landfall_vm::site::Reservation;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use super::{Failover, Restore};
 use crate::decide::failover::obstacles;
 use crate::failover::ending::uses_of_others;
-use crate::failover::volumes::on_volumes;
 use crate::node::blocking::blocking;
 use crate::send::record::{PointContent, Record};
 
@@ -123,17 +122,12 @@ impl Failover {
         obstacles(&primary.vm, notes).next().map_or(Ok(()), Err)?;
         if let Some(present) = blocking(move || Ok(Record::read(&folder).and_then(|one| one.acknowledged))).await? {
             let images = images_of(&differing(primary, &report, &present, wanted)?);
-            if let Some((_, why)) = self.unbarrable(self.shared(primary, &images).await?).await?.pop_first() {
+            if let Some((_, why)) = self.unbarrable(self.shared(&images).await?).await?.pop_first() {
                 return Err(Refusal::new(Class::Refused, crate::failover::volumes::NOT_WRITABLE, why));
             }
             drop(self.hold_images(vm, images).await?);
         }
         Ok(said(primary, &report, wanted))
-    }
-
-    /// Those of `images` that other nodes must bar. The directory service bars only what it writes itself.
-    async fn shared(&self, primary: &Primary, images: &[Image]) -> Result<Vec<Image>, Refusal> {
-        on_volumes(images.iter().filter(|_| is_libvirt(&primary.vm.launch.command)).cloned().collect()).await
     }
 
     /// Refused if anything but `vm` uses one of `images`.
@@ -158,7 +152,7 @@ impl Failover {
             .service()?
             .reserve_images(vm, &Reservation { images: images.clone(), terms: terms.clone() })
             .await?;
-        self.bar_everywhere(vm, restore.token, &self.shared(&restore.primary, &images).await?).await?;
+        self.bar_everywhere(vm, restore.token, &self.shared(&images).await?).await?;
         Ok((uses, self.open_for_writing(vm, &images, &terms, volumes).await?))
     }
 

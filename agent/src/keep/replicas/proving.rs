@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::ProofFigures;
@@ -18,6 +18,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::keep::replicas::Replicas;
 use crate::keep::replicas::readings::{Proven, Reading};
@@ -93,7 +94,7 @@ impl Replicas {
                     read += data;
                     paced.wait(read, &|| looks.is_wanted(vm, pace))
                 });
-                looks.chosen.renew(vm, seen.point.sequence, Instant::now().into());
+                looks.chosen.renew(vm, seen.point.sequence, Instant::now());
                 examined
             })
             .await;

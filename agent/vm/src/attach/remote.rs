@@ -11,6 +11,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::http::Socket;
 use super::wire;
+use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note};
 use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed, VmReport,
@@ -40,12 +41,20 @@ const NOTHING: Option<&()> = None;
 #[derive(Clone, Debug)]
 pub struct Remote {
     socket: Socket,
+    /// Whether the node's file says that the service is of kind `libvirt`.
+    runs_libvirt: bool,
 }
 
 impl Remote {
     /// The VM service that listens at `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: Socket::new(socket.into(), "vm_service_unreachable", "VM service") }
+        Self { socket: Socket::new(socket.into(), "vm_service_unreachable", "VM service"), runs_libvirt: false }
+    }
+
+    /// The VM service of a node's file. It may be of an older version, which does not declare all that it can do.
+    pub fn of(service: &VmServiceConfig) -> Self {
+        let runs_libvirt = matches!(service.kind, VmServiceKind::Libvirt(_));
+        Self { runs_libvirt, ..Self::new(super::service_socket(&service.path)) }
     }
 }
 
@@ -160,10 +169,11 @@ impl VmService for Remote {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        match self.socket.call(Method::GET, wire::ABILITIES, NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Abilities::default()),
-            answer => answer,
-        }
+        let declared = match self.socket.call(Method::GET, wire::ABILITIES, NOTHING, LOOK_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Abilities::default(),
+            answer => answer?,
+        };
+        Ok(if self.runs_libvirt { declared.with_those_of_libvirt() } else { declared })
     }
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {

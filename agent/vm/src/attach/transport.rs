@@ -12,6 +12,7 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -66,7 +67,14 @@ pub fn request(method: Method, route: &str, body: Bytes) -> Result<Request<Full<
 
 /// Sends a request on a new connection, and returns as soon as the answer's head is there.
 pub async fn send(socket: &Path, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Connection), Fault> {
-    let stream = UnixStream::connect(socket).await.map_err(Fault::Connect)?;
+    send_on(UnixStream::connect(socket).await.map_err(Fault::Connect)?, request).await
+}
+
+/// [`send`] on a connection that is open.
+pub async fn send_on(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Full<Bytes>>,
+) -> Result<(Response<Incoming>, Connection), Fault> {
     let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
     let mut connection = Connection { sender, driver: tokio::spawn(driver).abort_handle() };
     Ok((connection.sender.send_request(request).await?, connection))

@@ -273,7 +273,7 @@ impl VmService for Libvirt {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        Ok(Abilities::reading_by_instants(true))
+        Ok(Abilities::reading_by_instants(true).with_those_of_libvirt())
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
