@@ -197,6 +197,34 @@ bugs! {
     RestoredWithoutPoint,
     /// Disks are sent while a restore writes them.
     HalfRestoredSent,
+    /// No host bars a VM that is leaving its site, or of which another site runs a branch.
+    LeavingVmNotBarred,
+    /// A VM is released at a point that lacks its last writes.
+    ReleasedBeforeLastWrites,
+    /// A VM starts at home before the last differences are in its images.
+    LastDifferencesNotWritten,
+    /// A site gives way to a branch without stopping its old copy.
+    OldCopyNotStopped,
+    /// A site that runs a branch does not notify the VM's own site.
+    BranchNotAnnounced,
+    /// What a VM has written goes with its cancelled failover.
+    CancelDropsWrites,
+    /// A restore leaves out a disk.
+    RestoreSkipsDisk,
+    /// A restore does not start the VM that it has stopped.
+    RestoredVmStaysOff,
+    /// A host that only has a definition of a VM goes on sending it.
+    SenderStaysWithDefinition,
+    /// A host makes a point of a VM that is off there, while another host runs it.
+    OffReadWhileItRuns,
+    /// A site run takes the newest point although a time was given.
+    BeforeIgnored,
+    /// A move takes a running VM for one that was off.
+    MovedVmStaysOff,
+    /// A site answers that a VM is off without asking its hosts.
+    OffAssumed,
+    /// A failover announces that it loses nothing.
+    LossNotAnnounced,
 }
 
 /// Whether this process has `bug`.

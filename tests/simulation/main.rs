@@ -11,8 +11,8 @@
 //! the branch at which tokio's `select!` starts) comes from the process's randomness, which [`entropy`] pins. With it the
 //! whole trace repeats: every event of every node at its virtual time, and every datagram byte for byte.
 //!
-//! `histories` and `succession` alone let the agents make real folders, on threads whose end no seed decides: what happens
-//! there has a seed, but may differ in order from run to run.
+//! Replicas and images are real files. The agents' work on them runs in turns ([`threads`]), so the seed decides its order
+//! too. [`sites`] takes whole sites through failovers, on the hosts of [`hypervisor`].
 //!
 //! A failure names its seed and the command that runs exactly that one again. `LANDFALL_SEEDS` takes a count or a range
 //! (`LANDFALL_SEEDS=500`, `LANDFALL_SEEDS=17..18`).
@@ -36,16 +36,20 @@ mod flapping;
 mod handovers;
 mod histories;
 mod homes;
+mod hypervisor;
 mod lines;
+mod log;
 mod record;
 mod removals;
 mod rollback;
 mod running;
 mod seeds;
+mod sites;
 mod stops;
 mod storm;
 mod succession;
 mod suspicion;
+mod threads;
 mod timing;
 mod vms;
 mod weather;

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use landfall_kit::power::{rerun, role};
 
-use crate::entropy;
+use crate::{entropy, threads};
 
 /// A run's stack: futures of a debug build are large.
 const STACK_BYTES: usize = 16 << 20;
@@ -55,6 +55,7 @@ pub fn is_child<F: Future<Output = String> + 'static>(scenario: fn(u64) -> F) ->
     // A thread of its own: the test harness may have drawn randomness on this one.
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         entropy::pin(seed);
+        threads::take_turns();
         landfall_kit::sim::run(scenario(seed))
     });
     let trace = thread.unwrap().join().unwrap_or_else(|fault| std::panic::resume_unwind(fault));

@@ -318,7 +318,7 @@ impl World {
     }
 }
 
-fn is_free(net: &SimNet, address: IpAddr) -> bool {
+pub fn is_free(net: &SimNet, address: IpAddr) -> bool {
     use landfall_proto::seam::Net;
     [CONTROL, DATA].into_iter().all(|port| net.node(address).bind(SocketAddr::new(address, port)).is_ok())
 }
@@ -326,7 +326,7 @@ fn is_free(net: &SimNet, address: IpAddr) -> bool {
 const CONTROL: u16 = 7443;
 const DATA: u16 = 7444;
 
-fn config(name: &str, address: IpAddr) -> NodeConfig {
+pub fn config(name: &str, address: IpAddr) -> NodeConfig {
     let (control, data) = (SocketAddr::new(address, CONTROL), SocketAddr::new(address, DATA));
     NodeConfig {
         node: name.parse().unwrap(),

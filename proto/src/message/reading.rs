@@ -93,6 +93,8 @@ impl Note {
             "definition_differs",
             "image_half_written",
             "vm_still_locked",
+            "old_copy",
+            "runs_unrecorded",
             "snapshots_left_behind",
             "pacemaker_file_outdated",
             "addresses_not_set",

@@ -18,6 +18,7 @@
 )]
 
 pub mod content;
+pub mod ledger;
 pub mod nbd;
 pub mod power;
 pub mod process;

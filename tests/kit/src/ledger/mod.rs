@@ -1,0 +1,237 @@
+//! The oracle of a history of sites, simulated or real: every write of every VM, and what each VM may start with.
+//!
+//! The history says what it sees and what its commands permit. The ledger knows nothing of Landfall's own records.
+//!
+//! - A VM or a point holds a state that the VM has had, never a mixture of two.
+//! - A VM starts with all that it wrote. Only a command that says so sets it back, and no further than it announces.
+//! - A VM runs twice only after an unplanned failover, or on a host that could not know better.
+//! - Each write stays in a disk, a point or a branch, until that very branch is discarded.
+//! - A VM that Landfall has stopped is owed a start.
+//!
+//! Times count from the beginning of the history.
+
+mod starts;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub use starts::{Arrival, Permit, Start};
+
+/// The numbers of the writes on a disk. The first write of a history has the number 1.
+pub type Content = BTreeSet<usize>;
+/// The disks of a VM, by their targets.
+pub type Disks = BTreeMap<String, Content>;
+
+/// A host, and the site that it belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The site's number.
+    pub site: usize,
+    /// The host's number, counted through all sites.
+    pub host: usize,
+}
+
+/// Who has stopped a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stopper {
+    /// Landfall, for a move, a failback or a restore.
+    Landfall,
+    /// A person, or a power cut.
+    Other,
+}
+
+/// A state that a VM has had.
+#[derive(Clone, Debug)]
+struct Moment {
+    disks: Disks,
+    /// When the VM came to have it.
+    since: Duration,
+}
+
+/// One line of a VM's life. A VM has several after an unplanned failover.
+#[derive(Clone, Debug)]
+struct Version {
+    site: usize,
+    /// The index of its newest moment.
+    head: usize,
+    runs_on: Option<usize>,
+    is_owed_a_start: bool,
+}
+
+/// What a VM held at a site when it moved on without that version.
+#[derive(Clone, Copy, Debug)]
+struct Left {
+    site: usize,
+    head: usize,
+}
+
+#[derive(Debug)]
+struct Vm {
+    name: String,
+    moments: Vec<Moment>,
+    /// The last one counts: every other one is an old copy.
+    versions: Vec<Version>,
+    /// Since when the version that counts is at its site.
+    arrived_at: Duration,
+    left: Vec<Left>,
+    permits: Vec<Permit>,
+}
+
+#[derive(Debug)]
+struct Write {
+    at: Duration,
+    may_be_gone: bool,
+}
+
+/// All VMs of a history, numbered from 0.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    vms: Vec<Vm>,
+    writes: Vec<Write>,
+    /// By how much two times may differ that mean the same moment: how late a point is dated, and how wrong a clock was.
+    pub tolerance: Duration,
+}
+
+impl Vm {
+    fn running_on(&mut self, host: usize) -> &mut Version {
+        let name = &self.name;
+        let found = self.versions.iter_mut().find(|version| version.runs_on == Some(host));
+        found.unwrap_or_else(|| panic!("the ledger does not know that {name} runs on host {host}"))
+    }
+
+    fn add_moment(&mut self, disks: Disks, since: Duration) -> usize {
+        self.moments.push(Moment { disks, since });
+        self.moments.len() - 1
+    }
+
+    /// The newest moment that has the `disks`. A point may lack a disk that was added, and a restore leaves such a disk
+    /// as it is.
+    fn moment_of(&self, disks: &Disks) -> Option<&Moment> {
+        let has_had = |target: &String, content: &Content| {
+            self.moments.iter().any(|moment| moment.disks.get(target) == Some(content))
+        };
+        let fits = |moment: &&Moment| {
+            let fits_disk = |(target, content)| {
+                moment.disks.get(target).map_or_else(|| has_had(target, content), |own| own == content)
+            };
+            disks.iter().all(fits_disk)
+        };
+        let has_first_disk = self.moments[0].disks.keys().take(1).all(|first| disks.contains_key(first));
+        self.moments.iter().rev().find(fits).filter(|_| has_first_disk)
+    }
+}
+
+impl Ledger {
+    /// Adds a VM that is off, and returns its number.
+    pub fn add_vm(&mut self, name: &str, site: usize, disks: Disks, at: Duration) -> usize {
+        self.vms.push(Vm {
+            name: name.to_owned(),
+            moments: vec![Moment { disks, since: at }],
+            versions: vec![Version { site, head: 0, runs_on: None, is_owed_a_start: false }],
+            arrived_at: at,
+            left: Vec::new(),
+            permits: Vec::new(),
+        });
+        self.vms.len() - 1
+    }
+
+    /// The number that the next write gets.
+    pub fn next_write(&self) -> usize {
+        self.writes.len() + 1
+    }
+
+    /// The VM that runs on `host` has made the next write, on its disk `target`.
+    pub fn wrote(&mut self, vm: usize, host: usize, target: &str, at: Duration) {
+        let mut disks = self.disks_on(vm, host).clone();
+        disks.entry(target.to_owned()).or_default().insert(self.next_write());
+        self.writes.push(Write { at, may_be_gone: false });
+        self.changed_disks(vm, host, disks, at);
+    }
+
+    /// What the VM that runs on `host` must read.
+    pub fn disks_on(&mut self, vm: usize, host: usize) -> &Disks {
+        let vm = &mut self.vms[vm];
+        let head = vm.running_on(host).head;
+        &vm.moments[head].disks
+    }
+
+    /// A person has attached, detached or renamed a disk of the VM that runs on `host`.
+    pub fn changed_disks(&mut self, vm: usize, host: usize, disks: Disks, at: Duration) {
+        let vm = &mut self.vms[vm];
+        let head = vm.add_moment(disks, at);
+        vm.running_on(host).head = head;
+    }
+
+    /// A running VM has gone to another host of its site.
+    pub fn migrated(&mut self, vm: usize, from: usize, to: usize) {
+        self.vms[vm].running_on(from).runs_on = Some(to);
+    }
+
+    /// The VM on `host` is off.
+    pub fn stopped(&mut self, vm: usize, host: usize, by: Stopper) {
+        let version = self.vms[vm].running_on(host);
+        version.runs_on = None;
+        version.is_owed_a_start = by == Stopper::Landfall;
+    }
+
+    /// The site of the version that counts, and since when it is there.
+    pub fn counts_at(&self, vm: usize) -> (usize, Duration) {
+        let vm = &self.vms[vm];
+        (vm.versions.last().map_or(0, |version| version.site), vm.arrived_at)
+    }
+
+    /// When the VM came to have the `disks` of a point or a test; an error if it never had them.
+    pub fn time_of(&self, vm: usize, disks: &Disks) -> Result<Duration, String> {
+        let vm = &self.vms[vm];
+        let moment = vm.moment_of(disks).ok_or_else(|| format!("{} has never held {}", vm.name, shown(disks)))?;
+        Ok(moment.since)
+    }
+
+    /// Whether `disks` are all that a version of the VM has, with all that it wrote before `time`.
+    pub fn is_as_new_as(&self, vm: usize, disks: &Disks, time: Duration) -> bool {
+        let vm = &self.vms[vm];
+        vm.versions
+            .iter()
+            .map(|version| &vm.moments[version.head].disks)
+            .any(|head| head.keys().eq(disks.keys()) && self.first_missing(head, disks).is_none_or(|at| at >= time))
+    }
+
+    /// When the first write was made that `wrote` has and `disks` lack. A disk that is missing as a whole does not count.
+    fn first_missing(&self, wrote: &Disks, disks: &Disks) -> Option<Duration> {
+        let of_disk = |(target, content): (&String, &Content)| wrote.get(target)?.difference(content).next().copied();
+        disks.iter().filter_map(of_disk).min().map(|number| self.writes[number - 1].at)
+    }
+
+    /// A person has given up these `disks`, such as those of a branch. What a version of the VM has must still be found.
+    pub fn discard(&mut self, vm: usize, disks: &Disks) {
+        let vm = &self.vms[vm];
+        let counting = vm.versions.last().map(|version| &vm.moments[version.head].disks);
+        let is_needed = |number: &usize| counting.into_iter().flat_map(Disks::values).any(|own| own.contains(number));
+        for number in disks.values().flatten().filter(|number| !is_needed(number)) {
+            self.writes[number - 1].may_be_gone = true;
+        }
+    }
+
+    /// The writes that some disk, point or branch must have.
+    pub fn writes_to_keep(&self) -> Content {
+        self.writes.iter().zip(1..).filter(|(write, _)| !write.may_be_gone).map(|(_, number)| number).collect()
+    }
+
+    /// The VMs that Landfall has stopped, and that run nowhere. If a person has stopped another version, that may be the
+    /// one that was chosen.
+    pub fn owed_a_start(&self) -> Vec<&str> {
+        let is_owed = |vm: &&Vm| vm.versions.iter().all(|version| version.is_owed_a_start);
+        self.vms.iter().filter(is_owed).map(|vm| vm.name.as_str()).collect()
+    }
+}
+
+/// Disks in a few words: how many writes each has, and its last ones.
+pub fn shown(disks: &Disks) -> String {
+    let of_disk = |(target, content): (&String, &Content)| {
+        let last: Vec<_> = content.iter().skip(content.len().saturating_sub(3)).collect();
+        format!("{target}: {} writes up to {last:?}", content.len())
+    };
+    disks.iter().map(of_disk).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,196 @@
+//! Judges each start of a VM: with which content, at which site, and by whose permission.
+
+use std::time::Duration;
+
+use super::{Disks, Ledger, Left, Place, Version, Vm, shown};
+
+/// What a command allows that is otherwise a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permit {
+    /// An unplanned failover: the VM may start at `site` from a point, also while it runs elsewhere.
+    Failover {
+        /// The site at which the command was typed.
+        site: usize,
+        /// The time that the point must precede.
+        before: Option<Duration>,
+    },
+    /// A restore: the VM may start from a point in place of what it has.
+    Restore {
+        /// The time that the point must precede.
+        before: Option<Duration>,
+    },
+    /// A person has chosen an old copy, or has ended the replication: the VM may start as it was at a site before.
+    Return,
+}
+
+/// A VM that is seen to have started.
+#[derive(Clone, Debug)]
+pub struct Start {
+    /// Where.
+    pub place: Place,
+    /// What its disks hold.
+    pub disks: Disks,
+    /// When.
+    pub at: Duration,
+    /// Whether its host has had the time and the lines to learn that the VM had gone to another site.
+    pub could_know: bool,
+}
+
+/// How a VM has come to run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Arrival {
+    /// It goes on at its site.
+    Resumed,
+    /// It has come from another site with all that it wrote.
+    Moved,
+    /// A failover or a restore has started it from a point.
+    SetBack {
+        /// What allowed that.
+        by: Permit,
+        /// When the first write was made that it lacks.
+        lost_since: Option<Duration>,
+        /// What it had before, if that has ended with this start.
+        replaced: Option<Disks>,
+    },
+    /// It goes on from an old copy that a person has chosen.
+    Returned,
+    /// It runs from an old copy, on a host that could not know better.
+    Uninformed,
+}
+
+impl Vm {
+    /// Makes `version` the one that counts. The versions that are off at its site end.
+    fn pass_to(&mut self, version: Version, at: Duration) {
+        let ended = self.versions.extract_if(.., |other| other.site == version.site && other.runs_on.is_none());
+        self.left.extend(ended.map(|other| Left { site: other.site, head: other.head }));
+        self.versions.push(version);
+        self.arrived_at = at;
+    }
+}
+
+impl Ledger {
+    /// A command is about to be typed that allows this.
+    pub fn permit(&mut self, vm: usize, permit: Permit) {
+        self.vms[vm].permits.push(permit);
+    }
+
+    /// Takes back a permit whose command was refused.
+    pub fn revoke(&mut self, vm: usize, permit: Permit) {
+        let permits = &mut self.vms[vm].permits;
+        if let Some(at) = permits.iter().rposition(|given| *given == permit) {
+            permits.remove(at);
+        }
+    }
+
+    /// Ends the permits whose commands have nothing left to do.
+    pub fn retain_permits(&mut self, vm: usize, is_open: impl Fn(&Permit) -> bool) {
+        self.vms[vm].permits.retain(is_open);
+    }
+
+    /// Judges a start. After an error the ledger is of no more use.
+    pub fn started(&mut self, number: usize, start: &Start) -> Result<Arrival, String> {
+        if let Some(arrival) = self.go_on(number, start)? {
+            return Ok(arrival);
+        }
+        if let Some(arrival) = self.set_back(number, start)? {
+            return Ok(arrival);
+        }
+        let (vm, Start { place, disks, .. }) = (&mut self.vms[number], start);
+        let is_it = |left: &&Left| left.site == place.site && vm.moments[left.head].disks == *disks;
+        if let Some(head) = vm.left.iter().find(is_it).map(|left| left.head) {
+            let version = Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false };
+            return Self::start_old_copy(vm, version, start);
+        }
+        let versions = vm.versions.iter().map(|one| (one.site, one.runs_on, shown(&vm.moments[one.head].disks)));
+        let versions: Vec<_> = versions.collect();
+        let how = match vm.versions.iter().any(|one| one.runs_on.is_some() && vm.moment_of(disks).is_some()) {
+            true => "runs twice",
+            false => "does not start with what it wrote",
+        };
+        Err(format!("{} {how}: it has {}, but its versions are {versions:?}", vm.name, shown(disks)))
+    }
+
+    /// The start of a version that is off, with all that it wrote.
+    fn go_on(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
+        let (vm, place) = (&mut self.vms[number], start.place);
+        let is_it = |version: &Version| version.runs_on.is_none() && vm.moments[version.head].disks == start.disks;
+        let Some(index) = vm.versions.iter().rposition(is_it) else { return Ok(None) };
+        let before = vm.versions[index].clone();
+        let version = Version { site: place.site, runs_on: Some(place.host), is_owed_a_start: false, ..before };
+        let is_failover = |permit: &Permit| matches!(permit, Permit::Failover { site, .. } if *site == place.site);
+        if before.site != place.site && vm.permits.iter().any(is_failover) {
+            // Its own site has not given it up, and keeps that version.
+            return Ok(None);
+        }
+        vm.versions.remove(index);
+        if before.site != place.site {
+            vm.left.push(Left { site: before.site, head: before.head });
+            let twin = vm.versions.iter().find(|other| other.site == place.site && other.runs_on.is_some());
+            if twin.is_some() && start.could_know {
+                return Err(format!("{} runs twice: it has come to a site where its old copy runs", vm.name));
+            }
+            vm.pass_to(version, start.at);
+            return Ok(Some(Arrival::Moved));
+        }
+        if index < vm.versions.len() {
+            return Self::start_old_copy(vm, version, start).map(Some);
+        }
+        vm.versions.push(version);
+        Ok(Some(Arrival::Resumed))
+    }
+
+    fn start_old_copy(vm: &mut Vm, version: Version, start: &Start) -> Result<Arrival, String> {
+        if vm.permits.contains(&Permit::Return) {
+            vm.pass_to(version, start.at);
+            return Ok(Arrival::Returned);
+        }
+        if start.could_know {
+            return Err(format!("an old copy of {} starts, although its host could know: it runs twice", vm.name));
+        }
+        vm.versions.insert(0, version);
+        Ok(Arrival::Uninformed)
+    }
+
+    /// A start from a point, if a command allows it.
+    fn set_back(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
+        let (vm, Start { place, disks, at, .. }) = (&self.vms[number], start);
+        let newest = disks.values().filter_map(|content| content.last()).max().map(|last| self.writes[last - 1].at);
+        let time_of = |permit: &Permit| match *permit {
+            Permit::Failover { site, before } => (site == place.site).then_some(before),
+            Permit::Restore { before } => Some(before),
+            Permit::Return => None,
+        };
+        let mut permits = vm.permits.iter().rev().filter_map(|permit| Some((*permit, time_of(permit)?))).peekable();
+        if permits.peek().is_none() || vm.moment_of(disks).is_none() {
+            return Ok(None);
+        }
+        let is_in_time = |before: Duration| newest.is_none_or(|newest| newest <= before + self.tolerance);
+        let Some((by, _)) = permits.find(|(_, before)| before.is_none_or(is_in_time)) else {
+            return Err(format!("{} has a write of {newest:?}, later than the time of {:?}", vm.name, vm.permits));
+        };
+        let missing = vm.versions.iter().map(|version| self.first_missing(&vm.moments[version.head].disks, disks));
+        let lost_since = missing.map(|at| at.unwrap_or(Duration::MAX)).max().filter(|at| *at != Duration::MAX);
+        let vm = &mut self.vms[number];
+        if vm.versions.iter().any(|version| version.site == place.site && version.runs_on.is_some() && start.could_know)
+        {
+            return Err(format!("{} runs twice: it starts from a point while it runs at the same site", vm.name));
+        }
+        let mut replaced = None;
+        if matches!(by, Permit::Restore { .. }) {
+            let ended = vm.versions.pop_if(|version| version.runs_on.is_none());
+            replaced = ended.map(|version| vm.moments[version.head].disks.clone());
+        }
+        let head = vm.add_moment(disks.clone(), *at);
+        vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false }, *at);
+        vm.permits.retain(|permit| *permit != by && (*permit != Permit::Return || replaced.is_some()));
+        Ok(Some(Arrival::SetBack { by, lost_since, replaced }))
+    }
+
+    /// Landfall has said that a VM starts from its state at `instant`, and the VM lacks a write of `lost_since`.
+    pub fn check_loss(&self, vm: usize, lost_since: Duration, instant: Duration) -> Result<(), String> {
+        if lost_since + self.tolerance >= instant {
+            return Ok(());
+        }
+        Err(format!("{} lacks a write of {lost_since:?}, but was announced as of {instant:?}", self.vms[vm].name))
+    }
+}

@@ -1,0 +1,99 @@
+//! The ledger refuses each fault that it is there for, and accepts the same history once a command permits it.
+
+use super::*;
+
+const HOME: Place = Place { site: 0, host: 0 };
+const AWAY: Place = Place { site: 1, host: 1 };
+
+fn at(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn disks(vda: &[usize], vdb: &[usize]) -> Disks {
+    Disks::from([("vda".to_owned(), vda.iter().copied().collect()), ("vdb".to_owned(), vdb.iter().copied().collect())])
+}
+
+fn start(ledger: &mut Ledger, place: Place, disks: Disks) -> Result<Arrival, String> {
+    ledger.started(0, &Start { place, disks, at: at(100), could_know: true })
+}
+
+/// A VM that runs at home, and has made the writes 1, 2 and 3 at 10, 20 and 30 s.
+fn running() -> Ledger {
+    let mut ledger = Ledger::default();
+    ledger.add_vm("db", 0, disks(&[], &[]), at(0));
+    assert_eq!(start(&mut ledger, HOME, disks(&[], &[])), Ok(Arrival::Resumed));
+    for (target, seconds) in [("vda", 10), ("vdb", 20), ("vda", 30)] {
+        ledger.wrote(0, HOME.host, target, at(seconds));
+    }
+    ledger
+}
+
+fn stopped() -> Ledger {
+    let mut ledger = running();
+    ledger.stopped(0, HOME.host, Stopper::Landfall);
+    ledger
+}
+
+fn failed_over() -> Ledger {
+    let mut ledger = running();
+    ledger.permit(0, Permit::Failover { site: 1, before: None });
+    start(&mut ledger, AWAY, disks(&[1], &[2])).unwrap();
+    ledger.wrote(0, AWAY.host, "vda", at(110));
+    ledger
+}
+
+#[test]
+fn a_move_needs_every_write_and_a_vm_that_is_off() {
+    assert_eq!(start(&mut stopped(), AWAY, disks(&[1, 3], &[2])), Ok(Arrival::Moved));
+    assert!(start(&mut stopped(), AWAY, disks(&[1], &[2])).unwrap_err().contains("what it wrote"));
+    assert!(start(&mut running(), AWAY, disks(&[1, 3], &[2])).unwrap_err().contains("runs twice"));
+}
+
+#[test]
+fn disks_of_two_moments_are_no_state() {
+    assert_eq!(running().time_of(0, &disks(&[1], &[2])), Ok(at(20)));
+    assert!(running().time_of(0, &disks(&[1, 3], &[])).is_err());
+}
+
+#[test]
+fn going_back_is_held_against_its_time_and_its_announcement() {
+    let restored = |before, content| {
+        let mut ledger = stopped();
+        ledger.permit(0, Permit::Restore { before: Some(at(before)) });
+        start(&mut ledger, HOME, content)
+    };
+    assert!(restored(15, disks(&[1], &[2])).unwrap_err().contains("later than"));
+    let Ok(Arrival::SetBack { lost_since: Some(lost_since), .. }) = restored(15, disks(&[1], &[])) else { panic!() };
+    assert_eq!(running().check_loss(0, lost_since, at(15)), Ok(()));
+    assert!(running().check_loss(0, lost_since, at(25)).is_err());
+}
+
+#[test]
+fn an_old_copy_starts_only_if_it_is_chosen_or_its_host_could_not_know() {
+    let old_copy = |could_know, permit: Option<Permit>| {
+        let mut ledger = failed_over();
+        ledger.stopped(0, HOME.host, Stopper::Other);
+        permit.into_iter().for_each(|permit| ledger.permit(0, permit));
+        ledger.started(0, &Start { place: HOME, disks: disks(&[1, 3], &[2]), at: at(200), could_know })
+    };
+    assert!(old_copy(true, None).unwrap_err().contains("could know"));
+    assert_eq!(old_copy(false, None), Ok(Arrival::Uninformed));
+    assert_eq!(old_copy(true, Some(Permit::Return)), Ok(Arrival::Returned));
+}
+
+#[test]
+fn a_discard_excuses_only_what_its_branch_alone_has() {
+    let mut ledger = failed_over();
+    ledger.wrote(0, HOME.host, "vdb", at(120));
+    ledger.discard(0, &disks(&[1, 3], &[2]));
+    assert_eq!(ledger.writes_to_keep(), Content::from([1, 2, 4, 5]));
+}
+
+#[test]
+fn a_vm_that_landfall_has_stopped_is_owed_a_start() {
+    let mut ledger = stopped();
+    assert_eq!(ledger.owed_a_start(), ["db"]);
+    start(&mut ledger, AWAY, disks(&[1, 3], &[2])).unwrap();
+    ledger.stopped(0, AWAY.host, Stopper::Other);
+    assert_eq!(ledger.owed_a_start(), [""; 0]);
+}

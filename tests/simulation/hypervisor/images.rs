@@ -1,0 +1,94 @@
+//! The disks of simulated guests: tiny real images, raw or qcow2. A guest fills its disk block by block, and each block
+//! has the number of its write.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::FutureExt;
+use imago::qcow2::Qcow2;
+use imago::{FormatAccess, FormatDriverBuilder, PermissiveImplicitOpenGate};
+use landfall_kit::ledger::Content;
+use landfall_kit::sim::WALL_START;
+use landfall_replica::image::{Image, ImageFormat, Readable, Source, qcow2};
+
+/// Small enough for a reader to need no threads of its own.
+pub const DISK_BYTES: u64 = 128 << 10;
+const BLOCK: usize = 128;
+/// The number of a write that belongs to no VM's history: that of a test, or of a torn read.
+pub const FOREIGN: usize = u32::MAX as usize;
+
+pub fn image(target: &str, path: PathBuf) -> Image {
+    let format = if qcow2::is_qcow2(&path).unwrap_or(false) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+    Image { target: target.parse().unwrap(), path, format, bytes: DISK_BYTES }
+}
+
+/// Makes an empty raw image.
+pub fn create(path: &Path, now: Duration) {
+    File::create_new(path).unwrap().set_len(DISK_BYTES).unwrap();
+    date(path, now);
+}
+
+pub fn bytes(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = vec![0; DISK_BYTES as usize];
+    let read = Source::open(&image("vda", path.to_owned())).and_then(|source| source.read_at(0, &mut bytes));
+    read.map(|()| bytes).map_err(|refusal| refusal.message)
+}
+
+fn block(number: usize) -> Vec<u8> {
+    (number as u32).to_le_bytes().repeat(BLOCK / 4)
+}
+
+/// The writes in an image; an error if a guest cannot have left it so.
+pub fn read(path: &Path) -> Result<Content, String> {
+    let (bytes, mut content) = (bytes(path)?, Content::new());
+    for found in bytes.chunks(BLOCK) {
+        let number = u32::from_le_bytes([found[0], found[1], found[2], found[3]]) as usize;
+        if number <= content.last().copied().unwrap_or(0) || found != block(number) {
+            break;
+        }
+        content.insert(number);
+    }
+    let rest = &bytes[content.len() * BLOCK..];
+    if rest == vec![0; rest.len()] {
+        return Ok(content);
+    }
+    Err(format!("nobody wrote what {} has after its block {}", path.display(), content.len()))
+}
+
+/// Whether a disk with `content` has room for another write.
+pub fn has_room(content: &Content) -> bool {
+    (content.len() + 1) * BLOCK < DISK_BYTES as usize
+}
+
+/// Makes the write `number` at the block `index`.
+pub fn write(path: &Path, index: usize, number: usize, now: Duration) {
+    let (offset, block) = ((index * BLOCK) as u64, block(number));
+    if qcow2::is_qcow2(path).unwrap() {
+        let written = async {
+            let builder = Qcow2::<imago::file::File>::builder_path(path).write(true);
+            let image = FormatAccess::new(builder.open(PermissiveImplicitOpenGate::default()).await?);
+            image.write(&block[..], offset).await?;
+            image.flush().await
+        };
+        // The library does its IO within the poll.
+        Box::pin(tokio::task::unconstrained(written)).now_or_never().unwrap().unwrap();
+    } else {
+        File::options().write(true).open(path).unwrap().write_all_at(&block, offset).unwrap();
+    }
+    date(path, now);
+}
+
+/// Copies a disk into a raw image.
+pub fn copy(from: &Path, to: &Path, now: Duration) -> Result<(), String> {
+    fs::write(to, bytes(from)?).map_err(|error| error.to_string())?;
+    date(to, now);
+    Ok(())
+}
+
+/// The agent asks a file when its guest last wrote.
+fn date(path: &Path, now: Duration) {
+    let time = UNIX_EPOCH + Duration::from_millis(WALL_START.0) + now;
+    File::open(path).unwrap().set_modified(time).unwrap();
+}

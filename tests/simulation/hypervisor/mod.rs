@@ -1,0 +1,344 @@
+//! The hypervisors of a simulation. They behave as libvirt does with Landfall's hook, which `tests/contract` checks.
+//!
+//! This file has the hosts and their guests, `people` what an admin does to them, and `service` what an agent may ask.
+//! Each start, stop and write goes to the ledger.
+
+mod definition;
+pub mod images;
+mod people;
+pub mod service;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
+use std::time::Duration;
+
+pub use definition::Definition;
+use landfall_kit::ledger::{self, Arrival, Disks, Ledger, Place, Start, Stopper};
+use landfall_kit::sim::SeededRandom;
+use landfall_proto::id::VmId;
+use landfall_vm::service::VmRole;
+use tokio::time::{Instant, sleep};
+
+/// How often each guest decides whether it writes.
+const GUEST_STEP: Duration = Duration::from_secs(1);
+
+/// A VM as one host has it.
+#[derive(Clone, Debug)]
+pub struct Domain {
+    pub definition: Definition,
+    pub role: VmRole,
+    /// The folder of the failover or test that it was defined for.
+    pub run_folder: Option<PathBuf>,
+    pub is_running: bool,
+    /// Changes with each start and stop.
+    pub run: u64,
+    pub is_saved: bool,
+    /// When its guest will have shut down, and who has asked for that.
+    pub shutdown: Option<(Duration, Stopper)>,
+}
+
+impl Domain {
+    fn new(definition: Definition, role: VmRole, run: u64) -> Self {
+        Self { definition, role, run_folder: None, is_running: false, run, is_saved: false, shutdown: None }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Host {
+    pub name: String,
+    pub site: usize,
+    /// The folder of all that only this host has.
+    pub root: PathBuf,
+    /// The folder of its VMs' images.
+    pub images: PathBuf,
+    /// Whether the hosts of its site see each other's files.
+    pub shares_storage: bool,
+    pub is_on: bool,
+    pub boots: u64,
+    /// Counts the lives of its agent. Only the present one is answered.
+    pub agent_life: u64,
+    pub is_service_down: bool,
+    pub is_storage_full: bool,
+    /// Since when the other agents of its site can ask its agent.
+    pub answers_since: Option<Duration>,
+    /// The VMs of which it has had the time to learn that they had gone to another site.
+    pub could_know: BTreeSet<usize>,
+    pub domains: BTreeMap<VmId, Domain>,
+    locked: BTreeSet<VmId>,
+    /// The VMs that are off only because they are locked.
+    stopped_for_lock: BTreeSet<VmId>,
+    reserved: BTreeMap<VmId, Vec<PathBuf>>,
+    instants: BTreeMap<u64, service::Held>,
+}
+
+impl Host {
+    pub fn storage(&self) -> PathBuf {
+        self.root.join("replicas")
+    }
+
+    /// The folder of its VM service.
+    pub fn vm_path(&self) -> PathBuf {
+        self.root.join("vms")
+    }
+
+    pub fn sees(&self, path: &Path) -> bool {
+        path.exists() && (self.shares_storage || path.starts_with(&self.root))
+    }
+
+    pub fn runs(&self, vm: VmId) -> bool {
+        self.domains.get(&vm).is_some_and(|domain| domain.is_running)
+    }
+}
+
+/// A start that the history has yet to look into.
+#[derive(Clone, Debug)]
+pub struct Started {
+    pub vm: usize,
+    pub host: usize,
+    pub arrival: Arrival,
+}
+
+/// All hosts of all sites.
+pub struct Hypervisors {
+    pub hosts: Vec<Host>,
+    pub ledger: Ledger,
+    /// The VMs that people have made, in the ledger's order.
+    pub vms: Vec<(VmId, String)>,
+    pub started: Vec<Started>,
+    /// The VM that a person is stopping with a command of Landfall's.
+    pub stopping: Option<VmId>,
+    /// The rules that were broken.
+    pub faults: Vec<String>,
+    /// All that has happened, for a failure's report.
+    pub steps: Vec<String>,
+    begun: Instant,
+    random: SeededRandom,
+    counter: u64,
+}
+
+/// A handle to the hypervisors.
+#[derive(Clone)]
+pub struct Shared(Arc<Mutex<Hypervisors>>);
+
+impl Shared {
+    /// Switches the `hosts` on, and lets their guests run.
+    pub fn new(seed: u64, mut hosts: Vec<Host>) -> Self {
+        for host in &mut hosts {
+            for folder in [&host.images, &host.storage(), &host.vm_path()] {
+                std::fs::create_dir_all(folder).unwrap();
+            }
+            host.is_on = true;
+        }
+        let shared = Self(Arc::new(Mutex::new(Hypervisors {
+            hosts,
+            ledger: Ledger::default(),
+            vms: Vec::new(),
+            started: Vec::new(),
+            stopping: None,
+            faults: Vec::new(),
+            steps: Vec::new(),
+            begun: Instant::now(),
+            random: SeededRandom::named(seed, "guests"),
+            counter: 0,
+        })));
+        let guests = shared.clone();
+        tokio::spawn(async move {
+            loop {
+                sleep(GUEST_STEP).await;
+                guests.lock().let_guests_run();
+            }
+        });
+        shared
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Hypervisors> {
+        match self.0.try_lock() {
+            Ok(hypervisors) => hypervisors,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => panic!("only one thread runs at a time, so this one has the lock already"),
+        }
+    }
+}
+
+impl Hypervisors {
+    pub fn now(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    pub fn record(&mut self, step: &str) {
+        self.steps.push(format!("{:7.1} s  {step}", self.now().as_secs_f64()));
+    }
+
+    /// Records that a rule is broken.
+    pub fn fault(&mut self, fault: String) {
+        self.record(&format!("FAULT: {fault}"));
+        self.faults.push(fault);
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    fn below(&self, bound: usize) -> usize {
+        (u64::from_le_bytes(self.random.bytes()) % bound as u64) as usize
+    }
+
+    /// The ledger's number of a VM. A test has none, and after a fault the ledger is not asked any more.
+    fn number(&self, vm: VmId) -> Option<usize> {
+        self.vms.iter().position(|(id, _)| *id == vm).filter(|_| self.faults.is_empty())
+    }
+
+    /// The hosts that run `vm`.
+    pub fn running(&self, vm: VmId) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|host| self.hosts[*host].runs(vm)).collect()
+    }
+
+    /// A host on which a VM has one of the disks of `definition` open.
+    fn user_of(&self, definition: &Definition) -> Option<usize> {
+        let uses = |other: &Domain| other.definition.disks.values().any(|path| definition.has(path));
+        self.hosts.iter().position(|host| host.domains.values().any(|other| other.is_running && uses(other)))
+    }
+
+    /// What the hook says to a start on `host`.
+    fn ask_hook(&self, host: usize, definition: &Definition) -> Result<(), String> {
+        let host = &self.hosts[host];
+        if host.locked.contains(&definition.id) {
+            return Err("it is barred".to_owned());
+        }
+        match host.reserved.values().flatten().any(|path| definition.has(path)) {
+            true => Err("an image of it is half written".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// As `virsh start`.
+    pub fn start(&mut self, host: usize, vm: VmId) -> Result<(), String> {
+        let domain = self.hosts[host].domains.get(&vm).ok_or("it is not defined")?.clone();
+        if domain.is_running || domain.role == VmRole::Replica {
+            return Err("it runs already, or is a replica".to_owned());
+        }
+        self.ask_hook(host, &domain.definition)?;
+        if !domain.definition.disks.values().all(|path| self.hosts[host].sees(path)) {
+            return Err("an image is missing".to_owned());
+        }
+        if self.user_of(&domain.definition).is_some() {
+            return Err("another QEMU has locked its image".to_owned());
+        }
+        let run = self.next_number();
+        self.hosts[host].domains.insert(vm, Domain { is_running: true, is_saved: false, run, ..domain.clone() });
+        if let Err(fault) = domain.definition.read().and_then(|disks| self.judge_start(host, &domain, disks)) {
+            self.fault(format!("on {}: {fault}", self.hosts[host].name));
+        }
+        self.write(host, vm);
+        Ok(())
+    }
+
+    fn judge_start(&mut self, host: usize, domain: &Domain, mut disks: Disks) -> Result<(), String> {
+        let name = &domain.definition.name;
+        let Some(vm) = self.number(domain.definition.id) else {
+            let tested = self.vms.iter().position(|(_, tested)| name.starts_with(tested));
+            disks.values_mut().for_each(|content| _ = content.remove(&images::FOREIGN));
+            return tested.map_or(Ok(()), |vm| self.ledger.time_of(vm, &disks).map(drop));
+        };
+        let place = Place { site: self.hosts[host].site, host };
+        // A copy that Landfall starts meets the old copies on the other hosts.
+        let others = self.running(domain.definition.id).into_iter().filter(|other| *other != host);
+        let twin = others.into_iter().find(|other| self.hosts[*other].site == place.site);
+        let could_know = match twin.filter(|_| domain.role == VmRole::FailedOver) {
+            Some(twin) => self.has_answered(twin),
+            None => self.hosts[host].could_know.contains(&vm),
+        };
+        let content = ledger::shown(&disks);
+        let arrival = self.ledger.started(vm, &Start { place, disks, at: self.now(), could_know })?;
+        let how = format!("{arrival:?}");
+        let how = how.split(", replaced").next().unwrap_or_default();
+        self.record(&format!("    {name} starts on {} with {content}: {how}", self.hosts[host].name));
+        if arrival != Arrival::Uninformed {
+            self.hosts.iter_mut().filter(|other| other.site == place.site).for_each(|other| {
+                let has_old_definition = other
+                    .domains
+                    .get(&domain.definition.id)
+                    .is_some_and(|own| own.role == VmRole::Primary && own.definition.disks != domain.definition.disks);
+                if !has_old_definition {
+                    other.could_know.remove(&vm);
+                }
+            });
+        }
+        self.started.push(Started { vm, host, arrival });
+        Ok(())
+    }
+
+    /// Whether the agent of `host` has been there to be asked, for long enough that the others know it.
+    pub fn has_answered(&self, host: usize) -> bool {
+        self.hosts[host].answers_since.is_some_and(|since| self.now() >= since + Duration::from_secs(15))
+    }
+
+    /// Ends a VM immediately.
+    fn switch_off(&mut self, host: usize, vm: VmId, by: Stopper) {
+        let run = self.next_number();
+        let Some(domain) = self.hosts[host].domains.get_mut(&vm).filter(|domain| domain.is_running) else { return };
+        (domain.is_running, domain.shutdown, domain.run) = (false, None, run);
+        let definition = domain.definition.clone();
+        let Some(number) = self.number(vm) else { return };
+        self.record(&format!("    {} stops on {}: {by:?}", definition.name, self.hosts[host].name));
+        let wrote = self.ledger.disks_on(number, host).clone();
+        self.ledger.stopped(number, host, by);
+        match definition.read() {
+            Ok(disks) if disks == wrote => {}
+            found => self.fault(format!(
+                "{} does not read what it wrote: {:?}",
+                definition.name,
+                found.as_ref().map(ledger::shown)
+            )),
+        }
+    }
+
+    /// Presses the power button. The guest takes a few seconds.
+    fn ask_to_shut_down(&mut self, host: usize, vm: VmId) {
+        let by = if self.stopping == Some(vm) { Stopper::Other } else { Stopper::Landfall };
+        let done_at = self.now() + GUEST_STEP * self.below(4) as u32;
+        if let Some(domain) = self.hosts[host].domains.get_mut(&vm).filter(|domain| domain.is_running) {
+            domain.shutdown.get_or_insert((done_at, by));
+        }
+    }
+
+    fn let_guests_run(&mut self) {
+        for host in 0..self.hosts.len() {
+            let domains = self.hosts[host].domains.iter().filter(|(_, domain)| domain.is_running);
+            for (vm, shutdown) in domains.map(|(vm, domain)| (*vm, domain.shutdown)).collect::<Vec<_>>() {
+                let shutdown = shutdown.filter(|(done_at, _)| *done_at <= self.now());
+                if shutdown.is_some() || self.below(3) == 0 {
+                    self.write(host, vm);
+                }
+                shutdown.into_iter().for_each(|(_, by)| self.switch_off(host, vm, by));
+            }
+        }
+    }
+
+    /// The guest writes a block to one of its disks, unless that storage is full.
+    fn write(&mut self, host: usize, vm: VmId) {
+        let (domain, now) = (&self.hosts[host].domains[&vm], self.now());
+        let disks = &domain.definition.disks;
+        let (target, path) =
+            disks.iter().nth(self.below(disks.len())).map(|(target, path)| (target.clone(), path.clone())).unwrap();
+        if self.hosts.iter().any(|host| host.is_storage_full && path.starts_with(host.storage())) {
+            return;
+        }
+        if domain.role == VmRole::Test {
+            let content = images::read(&path).ok().filter(|content| !content.contains(&images::FOREIGN));
+            return content.into_iter().for_each(|content| images::write(&path, content.len(), images::FOREIGN, now));
+        }
+        let Some(number) = self.number(vm) else { return };
+        if !path.exists() {
+            return self.fault(format!("{} is gone, although a VM runs from it", path.display()));
+        }
+        let next = self.ledger.next_write();
+        let content = &self.ledger.disks_on(number, host)[&target];
+        if images::has_room(content) {
+            images::write(&path, content.len(), next, now);
+            self.ledger.wrote(number, host, &target, now);
+        }
+    }
+}

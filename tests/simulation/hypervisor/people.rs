@@ -1,0 +1,133 @@
+//! What an admin does to hosts and VMs, beside Landfall. An error is what libvirt would refuse.
+
+use std::path::PathBuf;
+
+use landfall_kit::ledger::{Content, Disks, Stopper};
+use landfall_proto::id::VmId;
+use landfall_vm::service::VmRole;
+
+use super::{Definition, Domain, Hypervisors, images};
+
+impl Hypervisors {
+    fn new_image(&mut self, host: usize, name: &str) -> PathBuf {
+        let number = self.next_number();
+        self.hosts[host].images.join(format!("{name}-{number}.raw"))
+    }
+
+    /// Defines a VM with empty disks.
+    pub fn create(&mut self, host: usize, name: &str, targets: &[&str], autostart: bool) -> VmId {
+        let id = VmId(uuid::Builder::from_random_bytes(self.random.bytes()).into_uuid());
+        let disks = targets.iter().map(|target| ((*target).to_owned(), self.new_image(host, name))).collect();
+        let definition = Definition { id, name: name.to_owned(), disks, autostart };
+        definition.disks.values().for_each(|path| images::create(path, self.now()));
+        self.ledger.add_vm(name, self.hosts[host].site, definition.read().unwrap(), self.now());
+        self.vms.push((id, name.to_owned()));
+        self.define(host, definition);
+        id
+    }
+
+    /// As `virsh define`, for a VM that is off.
+    pub fn define(&mut self, host: usize, definition: Definition) {
+        let domain = Domain::new(definition, VmRole::Primary, self.next_number());
+        self.hosts[host].domains.insert(domain.definition.id, domain);
+    }
+
+    /// As `virsh undefine`, for a VM that is off.
+    pub fn undefine(&mut self, host: usize, vm: VmId) -> Result<(), String> {
+        if self.hosts[host].runs(vm) {
+            return Err("it runs".to_owned());
+        }
+        self.hosts[host].domains.remove(&vm).map(drop).ok_or_else(|| "it is not defined".to_owned())
+    }
+
+    /// As `virsh destroy`.
+    pub fn destroy(&mut self, host: usize, vm: VmId) {
+        self.switch_off(host, vm, Stopper::Other);
+    }
+
+    /// As `virsh managedsave`.
+    pub fn save(&mut self, host: usize, vm: VmId) {
+        self.destroy(host, vm);
+        self.hosts[host].domains.entry(vm).and_modify(|domain| domain.is_saved = true);
+    }
+
+    /// As `virsh migrate --live --persistent`. Without shared storage the disks are copied, and the old definition goes.
+    pub fn migrate(&mut self, from: usize, to: usize, vm: VmId, leaves_definition: bool) -> Result<(), String> {
+        let mut domain = self.hosts[from].domains[&vm].clone();
+        if !self.hosts[to].is_on || self.hosts[to].runs(vm) || domain.shutdown.is_some() {
+            return Err("the other host does not take it".to_owned());
+        }
+        self.ask_hook(to, &domain.definition)?;
+        let is_shared = self.hosts[to].shares_storage;
+        for path in domain.definition.disks.values_mut().filter(|_| !is_shared) {
+            let copy = self.new_image(to, &domain.definition.name);
+            images::copy(path, &copy, self.now())?;
+            *path = copy;
+        }
+        domain.run = self.next_number();
+        let left = Domain { is_running: false, run: self.next_number(), ..domain.clone() };
+        self.hosts[to].domains.insert(vm, domain);
+        self.hosts[from].domains.remove(&vm);
+        self.hosts[from].domains.extend((leaves_definition && is_shared).then_some((vm, left)));
+        self.number(vm).into_iter().for_each(|number| self.ledger.migrated(number, from, to));
+        Ok(())
+    }
+
+    /// Changes the disks of a running VM. A careful admin changes its other definitions at the site too.
+    fn change_disks(&mut self, host: usize, vm: VmId, change: impl FnOnce(&mut Definition, &mut Disks)) {
+        let Some(number) = self.number(vm) else { return };
+        let mut disks = self.ledger.disks_on(number, host).clone();
+        let before = self.hosts[host].domains[&vm].definition.clone();
+        let mut after = before.clone();
+        change(&mut after, &mut disks);
+        self.ledger.changed_disks(number, host, disks, self.now());
+        let domains = self.hosts.iter_mut().filter_map(|host| host.domains.get_mut(&vm));
+        for domain in domains.filter(|domain| domain.definition.disks == before.disks) {
+            domain.definition.disks.clone_from(&after.disks);
+        }
+    }
+
+    pub fn attach(&mut self, host: usize, vm: VmId, target: &str) {
+        let path = self.new_image(host, target);
+        images::create(&path, self.now());
+        self.change_disks(host, vm, |definition, disks| {
+            definition.disks.insert(target.to_owned(), path);
+            disks.insert(target.to_owned(), Content::new());
+        });
+    }
+
+    /// Detaches a disk that the admin wants no more.
+    pub fn detach(&mut self, host: usize, vm: VmId, target: &str) {
+        let mut detached = Disks::new();
+        self.change_disks(host, vm, |definition, disks| {
+            definition.disks.remove(target);
+            detached.extend(disks.remove_entry(target));
+        });
+        self.number(vm).into_iter().for_each(|number| self.ledger.discard(number, &detached));
+    }
+
+    pub fn rename_disk(&mut self, host: usize, vm: VmId, from: &str, to: &str) {
+        self.change_disks(host, vm, |definition, disks| {
+            let (path, content) = (definition.disks.remove(from).unwrap(), disks.remove(from).unwrap());
+            definition.disks.insert(to.to_owned(), path);
+            disks.insert(to.to_owned(), content);
+        });
+    }
+
+    pub fn power_off(&mut self, host: usize) {
+        for vm in self.hosts[host].domains.keys().copied().collect::<Vec<_>>() {
+            self.destroy(host, vm);
+        }
+        self.hosts[host].is_on = false;
+        self.hosts[host].instants.clear();
+    }
+
+    /// libvirt starts VMs before the agent runs.
+    pub fn power_on(&mut self, host: usize) {
+        self.hosts[host].is_on = true;
+        self.hosts[host].boots += 1;
+        let own = self.hosts[host].domains.values().filter(|domain| domain.role == VmRole::Primary);
+        let due: Vec<VmId> = own.filter(|own| own.definition.autostart).map(|own| own.definition.id).collect();
+        due.into_iter().for_each(|vm| _ = self.start(host, vm));
+    }
+}

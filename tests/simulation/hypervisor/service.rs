@@ -1,0 +1,377 @@
+//! The VM service of a simulated host. It declares what libvirt's does, so the agent takes the same paths with it.
+//!
+//! It does not track writes, and has no volumes, networks or guest agents.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::MutexGuard;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use landfall_kit::ledger::Stopper;
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::Consistency;
+use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{self, FileUse, User};
+use landfall_replica::image::durable::{folder_of, free_bytes};
+use landfall_vm::instant::{Abilities, Note};
+use landfall_vm::launching::{self, MACHINE_DISK};
+use landfall_vm::retired;
+use landfall_vm::service::{
+    FreezeId, FreezeMethod, Frozen, Image, Registration, SettingsView, Startup, StorageReport, Terms, Thawed, VmReport,
+    VmRole, VmService, VmState,
+};
+use landfall_vm::site::{Bars, Reservation};
+use tokio::time::sleep;
+
+use super::{Definition, Domain, Host, Hypervisors, Shared, images};
+
+/// How long a call of libvirt takes, so that other things happen meanwhile.
+const CALL: Duration = Duration::from_millis(30);
+/// How long QEMU takes to start.
+const START: Duration = Duration::from_millis(600);
+
+/// An instant that is held.
+#[derive(Debug)]
+pub struct Held {
+    vm: VmId,
+    run: u64,
+    until: Duration,
+    copies: Vec<PathBuf>,
+}
+
+/// The VM service of one host, as one life of its agent reaches it.
+pub struct Service {
+    pub hypervisors: Shared,
+    pub host: usize,
+    pub agent_life: u64,
+}
+
+fn refused(code: &str, message: impl Into<String>) -> Refusal {
+    Refusal::new(Class::Refused, code, message)
+}
+
+impl Host {
+    fn domain(&mut self, vm: VmId) -> Result<&mut Domain, Refusal> {
+        self.domains.get_mut(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
+    }
+
+    fn report(&self, domain: &Domain) -> VmReport {
+        let Domain { definition, role, run, .. } = domain;
+        let disks = definition.disks.iter().filter(|_| *role != VmRole::Replica);
+        let mut images: Vec<Image> = disks.map(|(target, path)| images::image(target, path.clone())).collect();
+        let missing = images.iter().find(|image| !self.sees(&image.path));
+        let fault = missing
+            .map(|image| Refusal::new(Class::Failed, "missing_file", format!("{} is missing", image.path.display())));
+        let mut launch = Launch::default();
+        if matches!(role, VmRole::Primary | VmRole::FailedOver) {
+            images.insert(0, definition.machine_disk(&self.vm_path()));
+            launch =
+                launching::launch(images.iter().map(|image| (image.target.clone(), image.path.display().to_string())));
+        }
+        let disks = images.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes }).collect();
+        let vm =
+            VmSpec { id: definition.id, name: definition.name.parse().unwrap(), disks, adapters: Vec::new(), launch };
+        let state = if domain.is_running { VmState::Running } else { VmState::Stopped };
+        VmReport { vm, role: *role, state, run: *run, stopped_only: false, images, fault }
+    }
+
+    fn uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        let mut uses = Vec::new();
+        for Domain { definition, .. } in self.domains.values().filter(|domain| domain.role != VmRole::Replica) {
+            for path in definition.disks.values().filter(|path| self.sees(path)) {
+                uses.extend(FileUse::of_image(path, &User::Vm(definition.id, definition.name.clone()))?);
+            }
+        }
+        Ok(uses)
+    }
+
+    fn end_instant(&mut self, number: u64) -> Option<Held> {
+        self.instants.remove(&number).inspect(|held| held.copies.iter().for_each(|copy| _ = fs::remove_file(copy)))
+    }
+}
+
+/// The definition of a failover or a test: that of its point, with the run's images and the VM's own.
+fn derive(vm: &VmSpec, run: &Startup, terms: &Terms) -> Result<(Definition, PathBuf), Refusal> {
+    let (machine, disks): (Vec<_>, Vec<_>) = run.images.iter().partition(|image| image.target.as_str() == MACHINE_DISK);
+    let missing = || refused("no_description", "the recovery point does not describe the VM");
+    let machine = &machine.first().ok_or_else(missing)?.path;
+    let of_point = Definition::from_machine_disk(machine).ok_or_else(missing)?;
+    let mut own = terms.retired.as_deref().and_then(Definition::from_xml).map(|own| own.disks).unwrap_or_default();
+    own.retain(|target, _| terms.own_disks.iter().any(|one| one.as_str() == target));
+    own.extend(disks.iter().map(|image| (image.target.to_string(), image.path.clone())));
+    let definition = Definition { id: vm.id, name: vm.name.to_string(), disks: own, ..of_point };
+    Ok((definition, folder_of(machine).to_owned()))
+}
+
+impl Service {
+    fn reach(&self) -> Result<MutexGuard<'_, Hypervisors>, Refusal> {
+        let all = self.hypervisors.lock();
+        let host = &all.hosts[self.host];
+        if host.is_on && !host.is_service_down && host.agent_life == self.agent_life {
+            return Ok(all);
+        }
+        Err(Refusal::new(Class::Unreachable, "vm_service_unreachable", "the VM service does not answer"))
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Host) -> Result<T, Refusal>) -> Result<T, Refusal> {
+        work(&mut self.reach()?.hosts[self.host])
+    }
+
+    /// Begins an instant. The disks of a VM that is off here are torn if another host runs it: a volume has no lock. Only
+    /// QEMU's lock on an image protects a VM whose host cannot be asked.
+    fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
+        let mut all = self.reach()?;
+        let (number, now) = (all.next_number(), all.now());
+        let domain = all.hosts[self.host].domain(vm)?.clone();
+        let writer = all.user_of(&domain.definition).filter(|_| !domain.is_running);
+        if writer.is_some_and(|writer| !all.has_answered(writer) || !all.has_answered(self.host)) {
+            return Err(Refusal::new(Class::Failed, "vm_busy", "another QEMU has locked its image"));
+        }
+        let host = &mut all.hosts[self.host];
+        if host.instants.values().any(|held| held.vm == vm && held.until > now) {
+            return Err(refused("vm_frozen", "the VM is being read"));
+        }
+        let VmReport { mut images, run, fault, .. } = host.report(&domain);
+        fault.map_or(Ok(()), Err)?;
+        let mut copies = Vec::new();
+        for image in images.iter_mut().filter(|_| domain.is_running || writer.is_some()) {
+            let copy = host.vm_path().join(format!("instant-{number}-{}", image.target));
+            images::copy(&image.path, &copy, now).map_err(|why| Refusal::new(Class::Failed, "io_error", why))?;
+            if writer.is_some() && image.target.as_str() != MACHINE_DISK {
+                images::write(&copy, 0, images::FOREIGN, now);
+            }
+            *image = images::image(image.target.as_str(), copy.clone());
+            copies.push(copy);
+        }
+        host.instants.insert(number, Held { vm, run, until: now + hold, copies });
+        let (method, consistency) = match domain {
+            Domain { is_running: true, .. } => (FreezeMethod::Cloned, Consistency::Crash),
+            Domain { is_saved: true, .. } => (FreezeMethod::Off, Consistency::Crash),
+            _ => (FreezeMethod::Off, Consistency::Off),
+        };
+        Ok(Frozen { freeze: FreezeId(number), method, consistency, images, run })
+    }
+}
+
+#[async_trait]
+impl VmService for Service {
+    async fn probe(&self) -> Result<(), Refusal> {
+        self.reach().map(drop)
+    }
+
+    async fn abilities(&self) -> Result<Abilities, Refusal> {
+        let mut abilities = Abilities::reading_by_instants(false);
+        abilities.defines_vms = true;
+        Ok(abilities)
+    }
+
+    fn boot_id(&self) -> String {
+        self.hypervisors.lock().hosts[self.host].boots.to_string()
+    }
+
+    async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
+        self.with(|host| Ok(host.domains.values().map(|domain| host.report(domain)).collect()))
+    }
+
+    async fn apply_settings(&self, _: &SettingsView) -> Result<(), Refusal> {
+        self.probe().await
+    }
+
+    async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
+        self.register_with(registration, &Terms::default()).await
+    }
+
+    async fn register_with(&self, Registration { vm, run, .. }: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        let mut all = self.reach()?;
+        let number = all.next_number();
+        let domain = match run {
+            None => {
+                let definition =
+                    Definition { id: vm.id, name: vm.name.to_string(), disks: [].into(), autostart: false };
+                Domain::new(definition, VmRole::Replica, number)
+            }
+            Some(run) => {
+                let (definition, folder) = derive(vm, run, terms)?;
+                let role = if run.test { VmRole::Test } else { VmRole::FailedOver };
+                Domain { run_folder: Some(folder), ..Domain::new(definition, role, number) }
+            }
+        };
+        match all.hosts[self.host].domains.get(&vm.id) {
+            Some(found) if found.role == VmRole::Primary => {
+                Err(refused("vm_exists", "the VM is a primary on this node"))
+            }
+            Some(found) if (found.role, &found.run_folder) == (domain.role, &domain.run_folder) => Ok(()),
+            Some(found) if found.is_running => Err(refused("vm_running", "the VM runs")),
+            _ => {
+                all.hosts[self.host].domains.insert(vm.id, domain);
+                Ok(())
+            }
+        }
+    }
+
+    async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        let mut all = self.reach()?;
+        if all.hosts[self.host].domains.get(&vm).is_some_and(|domain| domain.role != VmRole::Primary) {
+            all.switch_off(self.host, vm, Stopper::Landfall);
+            all.hosts[self.host].domains.remove(&vm);
+        }
+        Ok(())
+    }
+
+    async fn start(&self, vm: VmId) -> Result<(), Refusal> {
+        sleep(START).await;
+        let mut all = self.reach()?;
+        let host = &mut all.hosts[self.host];
+        let is_locked = host.locked.contains(&vm);
+        match host.domain(vm)? {
+            Domain { role: VmRole::Replica, .. } => Err(refused("vm_is_replica", "the VM is a replica on this node")),
+            Domain { is_running: true, .. } => Ok(()),
+            _ if is_locked => Err(refused("vm_locked", "the VM is locked on this node")),
+            _ => all.start(self.host, vm).map_err(|why| Refusal::new(Class::Failed, "libvirt_refused", why)),
+        }
+    }
+
+    async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        match self.with(|host| Ok(host.domain(vm)?.role))? {
+            VmRole::Primary | VmRole::FailedOver => self.shut_down(vm).await,
+            VmRole::Test | VmRole::Replica => {
+                self.reach().map(|mut all| all.switch_off(self.host, vm, Stopper::Landfall))
+            }
+        }
+    }
+
+    async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
+        let run = self.with(|host| {
+            let run = Some(host.domain(vm)?).filter(|domain| domain.is_running).map(|domain| domain.run);
+            host.stopped_for_lock.extend((run.is_some() && host.locked.contains(&vm)).then_some(vm));
+            Ok(run)
+        })?;
+        self.reach()?.ask_to_shut_down(self.host, vm);
+        while self.with(|host| Ok(Some(host.domain(vm)?.run) == run))? {
+            sleep(10 * CALL).await;
+        }
+        Ok(())
+    }
+
+    async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        let starts_again = self.with(|host| {
+            _ = if locked { host.locked.insert(vm) } else { host.locked.remove(&vm) };
+            let is_own = host.domains.get(&vm).is_some_and(|domain| domain.role == VmRole::Primary);
+            Ok(!locked && host.stopped_for_lock.remove(&vm) && is_own)
+        })?;
+        if starts_again {
+            // The service goes on with that if its agent dies.
+            let started = self.reach()?.start(self.host, vm);
+            started.or_else(|why| {
+                if self.reach()?.hosts[self.host].runs(vm) { Ok(()) } else { Err(refused("libvirt_refused", why)) }
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        self.with(|host| match host.domain(vm)? {
+            Domain { role: VmRole::Replica | VmRole::Test, .. } => {
+                Err(refused("not_failed_over", "it has no failover"))
+            }
+            domain => {
+                (domain.role, domain.run_folder) = (VmRole::Primary, None);
+                Ok(())
+            }
+        })
+    }
+
+    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        self.with(|host| {
+            let Some(domain) = host.domains.get(&vm).filter(|domain| domain.role == VmRole::Primary) else {
+                return Ok(());
+            };
+            if domain.is_running {
+                return Err(refused("vm_running", "the VM runs"));
+            }
+            let file = retired::definition_file(&host.vm_path(), vm, id);
+            fs::create_dir_all(folder_of(&file)).and_then(|()| fs::write(&file, domain.definition.xml())).unwrap();
+            host.stopped_for_lock.remove(&vm);
+            host.domains.remove(&vm);
+            Ok(())
+        })
+    }
+
+    async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
+        sleep(CALL).await;
+        self.hold(vm, hold)
+    }
+
+    async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {
+        sleep(CALL).await;
+        let now = self.reach()?.now();
+        self.with(|host| {
+            let held = host.end_instant(freeze.0).filter(|held| held.until > now);
+            let held = held.is_some_and(|held| host.domains.get(&held.vm).is_some_and(|domain| domain.run == held.run));
+            Ok(Thawed { held, stood_still_micros: 0 })
+        })
+    }
+
+    async fn thaw_all(&self) {
+        _ = self.with(|host| {
+            host.instants
+                .keys()
+                .copied()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|number| _ = host.end_instant(number));
+            Ok(())
+        });
+    }
+
+    async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
+        let is_saved = self.with(|host| Ok(host.domains.get(&vm).is_some_and(|domain| domain.is_saved)))?;
+        let (code, message) = ("vm_saved".to_owned(), "the VM is saved".to_owned());
+        Ok(Vec::from_iter(is_saved.then(|| Note { vm, code, message, remedy: format!("run `virsh start {vm}`") })))
+    }
+
+    async fn reserve_images(&self, vm: VmId, Reservation { images, terms }: &Reservation) -> Result<(), Refusal> {
+        sleep(CALL).await;
+        let are_old = !images.is_empty() && !terms.for_other_node && !terms.in_place;
+        if are_old && (terms.retired.is_none() || !terms.left_from_here) {
+            return Err(refused("not_retired", "this node does not have the definition with which the VM left"));
+        }
+        self.with(|host| {
+            let is_other = |by: &User| !matches!(by, User::Vm(id, _) if *id == vm);
+            images.iter().try_for_each(|image| evidence::refuse_used(&image.path, &host.uses(), is_other))?;
+            host.reserved.insert(vm, images.iter().map(|image| image.path.clone()).collect());
+            host.reserved.retain(|_, paths| !paths.is_empty());
+            Ok(())
+        })
+    }
+
+    async fn bars(&self) -> Result<Bars, Refusal> {
+        self.with(|host| {
+            let mut bars = Bars::default();
+            bars.locked.extend(&host.locked);
+            bars.reserved.extend(host.reserved.keys());
+            Ok(bars)
+        })
+    }
+
+    async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
+        self.with(|host| host.uses())
+    }
+
+    async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
+        self.with(|host| Ok(Some(host.images.clone())))
+    }
+
+    async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
+        let path = self.with(|host| Ok(host.storage()))?;
+        Ok(vec![StorageReport { name: "default".parse()?, free_bytes: free_bytes(&path)?, path, fault: None }])
+    }
+}

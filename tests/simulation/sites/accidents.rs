@@ -1,0 +1,118 @@
+//! What breaks in a history. It stays broken until a later step repairs it.
+
+use std::time::Duration;
+
+use super::History;
+use super::world::SITES;
+
+impl History {
+    /// Something happens while a command runs.
+    pub(super) async fn disturb(&mut self) {
+        while !(if self.one_in(2) { self.accident().await } else { self.beside_landfall().await }) {}
+    }
+
+    /// Draws an accident; false if it cannot happen now.
+    pub(super) async fn accident(&mut self) -> bool {
+        let Some(host) = self.one_of((0..self.world.nodes.len()).filter(|host| self.world.nodes[*host].life.is_some()))
+        else {
+            return true;
+        };
+        let (name, site) = (self.world.nodes[host].name.clone(), self.world.nodes[host].site);
+        match self.below(12) {
+            0..=2 => {
+                self.record(&format!("the agent of {name} is killed, and starts again"));
+                self.world.kill_agent(host).await;
+                self.world.start_agent(host).await;
+            }
+            3 => {
+                self.record(&format!("the agent of {name} is killed"));
+                self.world.kill_agent(host).await;
+            }
+            4 => {
+                self.record(&format!("the VM service of {name} is killed"));
+                self.hypervisors().hosts[host].is_service_down = true;
+            }
+            5 | 6 => {
+                self.record(&format!("{name} dies"));
+                self.world.power_off(&[host]).await;
+            }
+            7 => {
+                self.record(&format!("{name} is cut off"));
+                self.world.nodes[host].is_cut_off = true;
+            }
+            8 | 9 => {
+                let line = self.one_of(self.world.pairs.clone()).unwrap();
+                self.record(&format!("the line between {} and {} is cut", SITES[line[0]], SITES[line[1]]));
+                self.world.cut_lines.insert(line);
+            }
+            10 if self.world.ground.is_mounted() => self.fill(host, true),
+            11 => self.lose(site).await,
+            _ => return false,
+        }
+        self.world.rewire();
+        true
+    }
+
+    fn fill(&self, host: usize, is_full: bool) {
+        let storage = self.hypervisors().hosts[host].storage();
+        if std::mem::replace(&mut self.hypervisors().hosts[host].is_storage_full, is_full) != is_full {
+            self.world.ground.fill(&storage, is_full);
+            let how = if is_full { "is full" } else { "has room again" };
+            self.record(&format!("the storage of {} {how}", self.world.nodes[host].name));
+        }
+    }
+
+    /// A site loses its power, and a person notices that.
+    pub(super) async fn lose(&mut self, site: usize) {
+        self.record(&format!("{} is lost", SITES[site]));
+        self.world.power_off(&self.world.hosts_of(site)).await;
+        self.pass(Duration::from_secs(self.below(20) as u64)).await;
+    }
+
+    fn is_lost(&self, site: usize) -> bool {
+        self.world.hosts_of(site).into_iter().all(|host| !self.hypervisors().hosts[host].is_on)
+    }
+
+    /// Repairs what is broken of a host; false if nothing is.
+    async fn repair_host(&mut self, host: usize) -> bool {
+        let was_full = self.hypervisors().hosts[host].is_storage_full;
+        self.fill(host, false);
+        let was_service_down = std::mem::take(&mut self.hypervisors().hosts[host].is_service_down);
+        let was_cut_off = std::mem::take(&mut self.world.nodes[host].is_cut_off);
+        let was_out = was_service_down || was_cut_off || self.world.nodes[host].life.is_none();
+        if was_out {
+            self.record(&format!("{} is back", self.world.nodes[host].name));
+            self.world.power_on(host).await;
+            self.world.rewire();
+        }
+        was_out || was_full
+    }
+
+    /// Repairs the lines, and each host or lost site with the chance of one in `odds`. Returns whether anything was broken.
+    pub(super) async fn repair(&mut self, odds: usize, lost_sites_too: bool) -> bool {
+        let mut was_broken = false;
+        if !self.world.cut_lines.is_empty() && self.one_in(odds) {
+            self.record("the lines are back");
+            self.world.cut_lines.clear();
+            self.world.rewire();
+            was_broken = true;
+        }
+        for site in self.world.sites() {
+            let is_lost = self.is_lost(site);
+            if is_lost && !(lost_sites_too && self.one_in(odds)) {
+                continue;
+            }
+            for host in self.world.hosts_of(site) {
+                was_broken |= (is_lost || self.one_in(odds)) && self.repair_host(host).await;
+            }
+        }
+        was_broken
+    }
+
+    /// Prepares a failback. A home that is `given_up` stays lost.
+    pub(super) async fn repair_some(&mut self, given_up: bool) {
+        if self.repair(1, !given_up).await {
+            self.pass(Duration::from_secs(5 + self.below(30) as u64)).await;
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The commands of a history, and what each permits.
+
+use std::time::Duration;
+
+use landfall_api::shapes::Utc;
+use landfall_kit::ledger::{Disks, Permit};
+use landfall_kit::sim::WALL_START;
+use landfall_proto::id::UnixMillis;
+use landfall_store::state::Phase;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::History;
+use super::terminal::Answer;
+use super::world::cap;
+use crate::hypervisor::images;
+
+struct Verb {
+    /// How often it is drawn.
+    weight: usize,
+    /// The phases of a VM in which it makes sense, at the site where it is typed. `guest` is one that is not at its home.
+    phases: &'static str,
+    /// Words in capitals are filled in.
+    words: &'static str,
+    options: &'static [&'static str],
+}
+
+const fn verb(weight: usize, phases: &'static str, words: &'static str, options: &'static [&'static str]) -> Verb {
+    Verb { weight, phases, words, options }
+}
+
+#[rustfmt::skip]
+const VERBS: &[Verb] = &[
+    verb(10, "receiving", "site failover THERE --yes", &["--before TIME", "--force", "--except VM", "--skip-verify", "--no-wait"]),
+    verb(8, "sending", "site failover HERE --yes", &["--except VM", "--no-wait", "--no-wait"]),
+    verb(14, "guest", "site failback --yes", &["VM", "--with VM", "--no-wait", "--no-wait"]),
+    verb(4, "away", "site failback --yes", &["--no-wait"]),
+    verb(3, "guest", "site failback --to OTHER --yes", &["--no-wait"]),
+    verb(3, "receiving", "site drill", &["--keep", "--before TIME", "--except VM", "--no-wait"]),
+    verb(2, "failed_over", "site cancel --yes", &["--wait"]),
+    verb(8, "in_run", "site cancel --yes", &["--wait"]),
+    verb(1, "guest", "site adopt --yes", &[]),
+    verb(1, "guest", "site protect --to OTHER --yes", &[]),
+    verb(2, "unprotected", "site protect --to OTHER --yes --recovery-points 6", &["--except VM"]),
+    verb(7, "sending", "vm restore VM --before TIME --yes", &["--no-wait"]),
+    verb(1, "sending", "vm restore VM --point POINT --yes", &["--no-wait"]),
+    verb(1, "receiving", "failover test VM --timeout 30s", &["--point POINT"]),
+    verb(1, "receiving", "failover test VM --stop", &[]),
+    verb(3, "sending", "failover planned VM --yes", &["--timeout 30s"]),
+    verb(3, "receiving", "failover unplanned VM --yes --timeout 30s", &["--point POINT", "--before TIME", "--force"]),
+    verb(2, "failed_over", "failover complete VM", &[]),
+    verb(3, "failed_over leaving", "failover cancel VM --yes", &["--timeout 30s", "--force"]),
+    verb(3, "failed_over", "failover reverse VM", &["--timeout 30s"]),
+    verb(2, "failed_over branched", "failover resolve VM --keep here --yes", &["--timeout 30s"]),
+    verb(2, "failed_over branched", "failover resolve VM --keep there --yes", &["--timeout 30s"]),
+    verb(2, "sending receiving", "failover discard VM --branch BRANCH --yes", &[]),
+    verb(3, "unprotected", "vm enable VM --to OTHER --recovery-points 6", &[]),
+    verb(1, "sending receiving failed_over", "vm disable VM", &[]),
+    verb(1, "sending receiving", "vm pause VM", &[]),
+    verb(2, "sending receiving", "vm resume VM", &[]),
+    verb(1, "sending", "vm resync VM", &[]),
+    verb(1, "sending receiving", "vm set VM --order 1", &[]),
+    verb(1, "receiving", "vm move VM --to NODE", &[]),
+    verb(1, "sending failed_over", "vm stop VM", &[]),
+    verb(2, "sending failed_over unprotected", "vm start VM", &[]),
+    verb(1, "sending", "point create VM", &[]),
+    verb(1, "receiving", "point remove VM --point POINT --yes", &[]),
+];
+
+/// The time of a history as a date.
+fn date(time: Duration) -> Utc {
+    Utc(UnixMillis(WALL_START.0 + time.as_millis() as u64))
+}
+
+/// The time of a history that a date means.
+pub fn time(date: &str) -> Option<Duration> {
+    let date: Utc = serde_json::from_value(Value::from(date)).ok()?;
+    Some(Duration::from_millis(date.0.0.saturating_sub(WALL_START.0)))
+}
+
+fn word_after<'a>(line: &'a str, option: &str) -> Option<&'a str> {
+    line.split(' ').skip_while(|word| *word != option).nth(1)
+}
+
+impl History {
+    /// The words of [`Verb::phases`] that fit a VM at a site.
+    fn phases(&self, vm: usize, site: usize) -> Vec<&'static str> {
+        let Some(state) = self.world.state(site) else { return Vec::new() };
+        let (id, hosts) = (self.id(vm), self.world.hosts_of(site));
+        let is_here = hosts.iter().any(|host| self.hypervisors().hosts[*host].domains.contains_key(&id));
+        let phase = match state.vm(id).phase() {
+            Phase::Branched { .. } | Phase::RightUnknown => "branched",
+            Phase::Leaving(_) => "leaving",
+            Phase::FailedOver { .. } => "failed_over",
+            Phase::Sending => "sending",
+            Phase::Receiving | Phase::Returning => "receiving",
+            Phase::Detached | Phase::Unprotected if is_here => "unprotected",
+            Phase::Detached | Phase::Unprotected => "",
+        };
+        let is_away = state.vm(id).is_home && ["branched", "leaving", "receiving"].contains(&phase);
+        let more =
+            [("guest", state.home_of(id).is_some()), ("away", is_away), ("in_run", state.site.run_of(id).is_some())];
+        more.into_iter().filter(|(_, fits)| *fits).map(|(word, _)| word).chain([phase]).collect()
+    }
+
+    /// Draws a command and types it; false if it makes no sense now. One in ten is typed whatever the VM's phase.
+    pub(super) async fn command(&mut self) -> bool {
+        let verb = self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
+        let is_blind = self.one_in(10);
+        let fits = |(vm, site): &(usize, usize)| {
+            is_blind || self.phases(*vm, *site).into_iter().any(|phase| verb.phases.split(' ').any(|one| one == phase))
+        };
+        let places = self.vms().flat_map(|vm| self.world.sites().map(move |site| (vm, site)));
+        let Some((vm, site)) = self.one_of(places.filter(fits)) else { return false };
+        let Some(host) = self.one_of(self.world.agents_of(site)) else { return false };
+        let mut options: Vec<&str> = verb.options.iter().filter(|_| self.one_in(4)).copied().collect();
+        options.dedup();
+        if options.contains(&"--point POINT") {
+            options.retain(|option| *option != "--before TIME");
+        }
+        let mut words = Vec::new();
+        for word in [verb.words].into_iter().chain(options).flat_map(|words| words.split(' ')) {
+            let Some(word) = self.filled(word, vm, host).await else { return false };
+            words.push(word);
+        }
+        let is_unplanned =
+            verb.words.starts_with("site failover THERE") || verb.words.starts_with("failover unplanned");
+        if let Some(there) = self.peer(vm, site).filter(|_| is_unplanned && !self.one_in(4)) {
+            self.lose(there).await;
+        } else if verb.words.starts_with("site failback") && !self.one_in(5) {
+            self.repair_some(verb.words.contains("--to")).await;
+        }
+        let is_disturbed = self.one_in(3);
+        self.type_at(host, &words.join(" "), is_disturbed).await;
+        true
+    }
+
+    /// The other site of a VM's replication, as `site` has it.
+    fn peer(&self, vm: usize, site: usize) -> Option<usize> {
+        let state = self.world.state(site)?;
+        let peer = state.vm(self.id(vm)).peer()?.to_string();
+        self.world.sites().find(|other| cap(*other) == peer)
+    }
+
+    /// `None` if there is nothing that the word could stand for.
+    async fn filled(&self, word: &str, vm: usize, host: usize) -> Option<String> {
+        let (name, site) = (self.name(vm), self.world.nodes[host].site);
+        Some(match word {
+            "VM" => name,
+            "HERE" => cap(site),
+            "THERE" => cap(self.peer(vm, site)?),
+            "OTHER" => cap(self.one_of(self.world.peers_of(site))?),
+            "NODE" => self.world.nodes[self.one_of(self.world.hosts_of(site))?].name.clone(),
+            "TIME" => {
+                date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.below(50) as u64))).to_string()
+            }
+            "POINT" => self.one_of(self.world.read(host, &format!("point list {name}")).await.as_array()?)?["point"]
+                .to_string(),
+            "BRANCH" => {
+                let status = self.world.read(host, &format!("failover status {name}")).await;
+                self.one_of(status["branches"].as_array()?)?.as_str()?.to_owned()
+            }
+            word => word.to_owned(),
+        })
+    }
+
+    /// Types a command, perhaps while something else happens. It may be refused or fail: only the ledger judges.
+    pub(super) async fn type_at(&mut self, host: usize, line: &str, is_disturbed: bool) -> Answer {
+        let named = self
+            .vms()
+            .find(|vm| line.split(' ').any(|word| word == self.name(*vm) || word == self.id(*vm).to_string()));
+        if let Some((vm, branch)) = named.zip(word_after(line, "--branch")) {
+            let disks = self.export(host, vm, branch).await;
+            self.hypervisors().ledger.discard(vm, &disks);
+        }
+        self.record(&format!("{}$ landfall {line}", self.world.nodes[host].name));
+        let permits = self.permits(self.world.nodes[host].site, line, named);
+        permits.iter().for_each(|(vm, permit)| self.hypervisors().ledger.permit(*vm, *permit));
+        let stopping = named.filter(|_| line.starts_with("vm stop")).map(|vm| self.id(vm));
+        self.hypervisors().stopping = stopping;
+        let call = self.world.call(host, line);
+        let meanwhile = async {
+            if is_disturbed {
+                sleep(Duration::from_millis(self.below(8000) as u64)).await;
+                Box::pin(self.disturb()).await;
+            }
+        };
+        let (answer, ()) = tokio::join!(Box::pin(call), meanwhile);
+        self.hypervisors().stopping = None;
+        self.record(&format!("  exit {:?} {}", answer.code, answer.error()));
+        assert!(!answer.stderr.contains("Usage:"), "{answer:?}");
+        permits
+            .iter()
+            .filter(|_| answer.is_refused())
+            .for_each(|(vm, permit)| self.hypervisors().ledger.revoke(*vm, *permit));
+        self.disabled.extend(named.filter(|_| line.starts_with("vm disable") && !answer.is_refused()));
+        self.typed_at = self.now();
+        answer
+    }
+
+    /// What a command allows to which VM.
+    fn permits(&self, site: usize, line: &str, named: Option<usize>) -> Vec<(usize, Permit)> {
+        let (is, before) = (|beginning: &str| line.starts_with(beginning), word_after(line, "--before").and_then(time));
+        let is_own_site = line.split(' ').nth(2).is_some_and(|word| cap(site).starts_with(&word.to_lowercase()));
+        let (vms, permit) = match line {
+            _ if is("site failover") && !is_own_site => {
+                (self.vms().filter(|vm| named != Some(*vm)).collect(), Permit::Failover { site, before })
+            }
+            _ if is("site cancel") => (self.vms().collect(), Permit::Return),
+            _ if is("failover unplanned") => (Vec::from_iter(named), Permit::Failover { site, before }),
+            _ if is("vm restore") => (Vec::from_iter(named), Permit::Restore { before }),
+            _ if is("failover cancel") || is("failover resolve") || is("vm disable") => {
+                (Vec::from_iter(named), Permit::Return)
+            }
+            _ => return Vec::new(),
+        };
+        let is_concerned = |vm: &usize| {
+            // To keep the version that counts chooses no old copy.
+            let counts_here = self.hypervisors().ledger.counts_at(*vm).0 == site;
+            !line.contains(if counts_here { "--keep here" } else { "--keep there" })
+        };
+        vms.into_iter().filter(is_concerned).map(|vm| (vm, permit)).collect()
+    }
+
+    /// What a branch has, as Landfall exports it. Nothing if it does not.
+    async fn export(&self, host: usize, vm: usize, branch: &str) -> Disks {
+        let folder = self.world.ground.root.join(format!("export-{}", self.now().as_millis()));
+        self.world.call(host, &format!("point export {} {} --branch {branch}", self.name(vm), folder.display())).await;
+        let files = std::fs::read_dir(&folder).into_iter().flatten().map(|file| file.unwrap().path());
+        let disk = |path: std::path::PathBuf| Some((path.file_stem()?.to_str()?.to_owned(), images::read(&path).ok()?));
+        files.filter_map(disk).collect()
+    }
+}

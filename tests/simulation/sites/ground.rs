@@ -1,0 +1,57 @@
+//! The file systems of a history. As root each storage is a tmpfs that only this process sees, so it can run full, and
+//! paths and free room are the same in every run of a seed.
+
+use std::ffi::CString;
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change, mount_remount};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+/// The folder that this process covers with its own.
+const COVERED: &str = "/dev/shm";
+/// The size of a storage that is not full. It takes memory only for what is written.
+const ROOM: &str = "size=200g";
+
+pub struct Ground {
+    pub root: PathBuf,
+    /// The folder of a user who may not mount.
+    folder: Option<tempfile::TempDir>,
+}
+
+fn mount_tmpfs(at: &Path) -> rustix::io::Result<()> {
+    mount("tmpfs", at, "tmpfs", MountFlags::empty(), CString::new(ROOM).unwrap().as_c_str())
+}
+
+impl Ground {
+    /// To be called before the thread begins others: they inherit its mounts.
+    pub fn new() -> Self {
+        // SAFETY: only a table of file descriptors that is no longer shared could break the rules of memory.
+        let mounted = unsafe { unshare_unsafe(UnshareFlags::NEWNS) }
+            .and_then(|()| mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE))
+            .and_then(|()| mount_tmpfs(Path::new(COVERED)));
+        if mounted.is_ok() {
+            return Self { root: COVERED.into(), folder: None };
+        }
+        landfall_kit::say_skipped("full storage in a simulated history", "root");
+        let folder = tempfile::tempdir_in(COVERED).or_else(|_| tempfile::tempdir()).unwrap();
+        Self { root: folder.path().to_owned(), folder: Some(folder) }
+    }
+
+    /// Whether it has file systems of its own.
+    pub fn is_mounted(&self) -> bool {
+        self.folder.is_none()
+    }
+
+    pub fn add_storage(&self, storage: &Path) {
+        if self.is_mounted() {
+            mount_tmpfs(storage).unwrap();
+        }
+    }
+
+    /// Leaves a storage no room, or gives it back.
+    pub fn fill(&self, storage: &Path, is_full: bool) {
+        let room = rustix::fs::statvfs(storage).unwrap();
+        let full = format!("size={}", (room.f_blocks - room.f_bfree + 1) * room.f_frsize);
+        mount_remount(storage, MountFlags::empty(), if is_full { &full } else { ROOM }).unwrap();
+    }
+}

@@ -1,0 +1,245 @@
+//! Random histories of two or three sites of up to three hosts, through failovers, failbacks, drills and restores.
+//!
+//! A step is one of the `commands`, one of the `accidents`, or something that `people` do beside Landfall. It does not wait
+//! for the step before it. `watching` holds all that happens against the ledger, and `ending` has what must hold once the
+//! faults are over.
+//!
+//! A failure prints its steps. `LANDFALL_LOG=debug` adds the agents' log.
+
+mod accidents;
+mod commands;
+mod ending;
+mod ground;
+mod people;
+mod terminal;
+mod watching;
+mod world;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use landfall_kit::sim::SeededRandom;
+use landfall_proto::id::VmId;
+use tokio::time::sleep;
+use watching::Watch;
+use world::{SITES, SiteShape, World, cap};
+
+use crate::hypervisor::Hypervisors;
+use crate::seeds::{each_seed, is_child, run};
+
+const VMS: [&str; 2] = ["db", "web"];
+/// The steps of a history.
+const STEPS: usize = 16;
+/// How much later than its instant a point is dated.
+const DATING: Duration = Duration::from_secs(1);
+
+/// The runtime catches the panic of a task, and the agent would go on without that task.
+static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+
+struct History {
+    world: World,
+    watch: Watch,
+    random: SeededRandom,
+    seed: u64,
+    vms: Vec<VmId>,
+    /// When the last command ended.
+    typed_at: Duration,
+    /// The VMs whose replication a person has ended at some time.
+    disabled: BTreeSet<usize>,
+    /// How often a VM has started in another way than where and as it was.
+    arrivals: usize,
+}
+
+impl History {
+    fn new(seed: u64) -> Self {
+        let random = SeededRandom::named(seed, "history");
+        let below = |bound: u8| usize::from(random.bytes::<1>()[0] % bound);
+        let shape = |most| SiteShape { hosts: [1, 2, 3, 3][below(most)], shares_storage: below(4) > 0 };
+        let (mut shapes, mut pairs) = (vec![shape(4), shape(3)], vec![[0, 1]]);
+        if below(3) == 0 {
+            shapes.push(shape(2));
+            pairs.extend([[1, 2], [0, 2]].into_iter().take(1 + below(2)));
+        }
+        let world = World::new(seed, &shapes, pairs);
+        world.hypervisors.lock().ledger.tolerance = DATING;
+        world.hypervisors.lock().record(&format!("{shapes:?}, paired as {:?}", world.pairs));
+        let (watch, vms, disabled) = Default::default();
+        Self { world, watch, random, seed, vms, typed_at: Duration::ZERO, disabled, arrivals: 0 }
+    }
+
+    fn hypervisors(&self) -> MutexGuard<'_, Hypervisors> {
+        self.world.hypervisors.lock()
+    }
+
+    fn now(&self) -> Duration {
+        self.hypervisors().now()
+    }
+
+    fn record(&self, step: &str) {
+        self.hypervisors().record(step);
+    }
+
+    fn vms(&self) -> Range<usize> {
+        0..self.vms.len()
+    }
+
+    fn id(&self, vm: usize) -> VmId {
+        self.vms[vm]
+    }
+
+    fn name(&self, vm: usize) -> String {
+        VMS[vm].to_owned()
+    }
+
+    fn below(&self, bound: usize) -> usize {
+        (u64::from_le_bytes(self.random.bytes()) % bound.max(1) as u64) as usize
+    }
+
+    fn one_in(&self, count: usize) -> bool {
+        self.below(count) == 0
+    }
+
+    fn one_of<T>(&self, all: impl IntoIterator<Item = T>) -> Option<T> {
+        let all: Vec<T> = all.into_iter().collect();
+        let drawn = self.below(all.len());
+        all.into_iter().nth(drawn)
+    }
+
+    /// Lets time pass, and watches.
+    async fn pass(&mut self, time: Duration) {
+        let until = self.now() + time;
+        while self.now() < until {
+            sleep((until - self.now()).min(Duration::from_secs(2))).await;
+            self.watch();
+        }
+    }
+
+    /// Types a command of the set-up until it succeeds, and returns what it prints.
+    async fn must(&mut self, host: usize, line: &str) -> serde_json::Value {
+        for _ in 0..30 {
+            let answer = self.world.call(host, &format!("{line} -o json")).await;
+            if answer.code == Some(0) {
+                return serde_json::from_str(&answer.stdout).unwrap_or_default();
+            }
+            self.record(&format!("{line}: {}", answer.error()));
+            self.pass(Duration::from_secs(1)).await;
+        }
+        panic!("{line} does not succeed");
+    }
+
+    /// Founds and pairs the sites as the README says, and protects two VMs at home.
+    async fn set_up(&mut self) {
+        for host in 0..self.world.nodes.len() {
+            self.world.start_agent(host).await;
+        }
+        for site in self.world.sites() {
+            let hosts = self.world.hosts_of(site);
+            self.must(hosts[0], &format!("cluster init --name {} --cap {}", SITES[site], cap(site))).await;
+            for host in &hosts[1..] {
+                let token = self.must(hosts[0], "token create").await;
+                self.must(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+            }
+            // Without a trail, change sets land in other ways.
+            if !self.one_in(4) {
+                self.must(hosts[0], "settings set rewind=8h").await;
+            }
+        }
+        for pair in self.world.pairs.clone() {
+            let [one, other] = pair.map(|site| self.world.hosts_of(site)[0]);
+            let invitation = self.must(other, "peer invite --authorize").await;
+            self.must(one, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
+        }
+        for (name, targets) in VMS.into_iter().zip([&["vda", "vdb"][..], &["vda"]]) {
+            let (host, autostart) = (self.one_of(self.world.hosts_of(0)).unwrap(), !self.one_in(4));
+            let vm = self.hypervisors().create(host, name, targets, autostart);
+            self.vms.push(vm);
+            self.hypervisors().start(host, vm).unwrap();
+        }
+        self.pass(Duration::from_secs(3)).await;
+        self.must(0, &format!("site protect --to {} --recovery-points 6 --yes --wait", cap(1))).await;
+        self.pass(2 * world::INTERVAL).await;
+    }
+
+    async fn step(&mut self) {
+        loop {
+            let is_done = match self.below(10) {
+                0..=4 => self.command().await,
+                5..=8 => self.beside_landfall().await,
+                _ => self.accident().await,
+            };
+            if is_done {
+                break;
+            }
+        }
+        let pause = self.one_of([0, 1, 3, 8, 15, 40]).unwrap();
+        self.pass(Duration::from_millis(pause * 1000 + self.below(1000) as u64)).await;
+        self.end_permits();
+        self.find_writes();
+        self.watch();
+        let lost_sites_too = self.one_in(2);
+        self.repair(2, lost_sites_too).await;
+    }
+
+    /// What each site says, for a failure's report.
+    async fn report(&self) -> String {
+        let mut report = self.hypervisors().steps.join("\n");
+        for host in self.world.sites().filter_map(|site| self.world.agents_of(site).first().copied()) {
+            for line in ["vm list", "site status last", "doctor"] {
+                let answer = self.world.call(host, line).await;
+                report += &format!("\n=== {}$ landfall {line}\n{}", self.world.nodes[host].name, answer.stdout);
+            }
+        }
+        report
+    }
+}
+
+/// Returns the steps and the digest of all datagrams.
+async fn history(seed: u64) -> String {
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        HAS_PANICKED.store(true, Ordering::Relaxed);
+        usual(panic);
+    }));
+    crate::log::begin();
+    let mut history = History::new(seed);
+    let lived = async {
+        history.set_up().await;
+        for _ in 0..STEPS {
+            history.step().await;
+        }
+        history.end().await;
+        history.watch();
+    };
+    if let Err(panic) = std::panic::AssertUnwindSafe(Box::pin(lived)).catch_unwind().await {
+        eprintln!("{}", history.report().await);
+        std::panic::resume_unwind(panic);
+    }
+    history.record(&format!("the end, after {} arrivals: {}", history.arrivals, history.world.net.digest()));
+    let steps = history.hypervisors().steps.join("\n");
+    println!("{steps}");
+    steps
+}
+
+#[test]
+fn no_write_is_lost_and_no_vm_runs_twice() {
+    each_seed("sites::no_write_is_lost_and_no_vm_runs_twice", 40, history);
+}
+
+#[test]
+fn a_seed_repeats_its_history() {
+    if is_child(history) {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let [first, second] = ["first", "second"].map(|name| {
+        let trace = run("sites::a_seed_repeats_its_history", 1, &folder.path().join(name));
+        // Without root, paths and free room differ from run to run, and datagrams have both.
+        if rustix::process::geteuid().is_root() { trace } else { trace.lines().take(8).collect() }
+    });
+    let difference = first.lines().zip(second.lines()).find(|(first, second)| first != second);
+    assert_eq!(difference, None);
+}

@@ -1,0 +1,136 @@
+//! What people do beside Landfall: with virsh, with the power button and with the clock.
+
+use std::time::Duration;
+
+use landfall_vm::service::VmRole;
+
+use super::History;
+use crate::hypervisor::Domain;
+
+/// How wrong a clock can be set.
+const CLOCK_ERRORS: [i64; 4] = [-90_000, -20_000, 20_000, 90_000];
+
+/// A domain of a VM of the history.
+struct Found {
+    host: usize,
+    domain: Domain,
+}
+
+impl History {
+    /// A domain that `fits`, on a host that is on or off.
+    fn domain(&self, is_on: bool, fits: impl Fn(&Domain) -> bool) -> Option<Found> {
+        let hypervisors = self.hypervisors();
+        let hosts = hypervisors.hosts.iter().enumerate().filter(|(_, host)| host.is_on == is_on);
+        let all = hosts
+            .flat_map(|(host, own)| own.domains.values().map(move |domain| Found { host, domain: domain.clone() }));
+        self.one_of(all.filter(|found| found.domain.role != VmRole::Test && fits(&found.domain)))
+    }
+
+    fn neighbour(&self, host: usize) -> Option<usize> {
+        let is_other = |other: &usize| *other != host && self.hypervisors().hosts[*other].is_on;
+        self.one_of(self.world.hosts_of(self.world.nodes[host].site).into_iter().filter(is_other))
+    }
+
+    fn virsh(&self, Found { host, domain }: &Found, verb: &str, rest: &str) {
+        self.record(&format!("{}$ virsh {verb} {} {rest}", self.world.nodes[*host].name, domain.definition.name));
+    }
+
+    fn record_outcome(&self, outcome: Result<(), String>) {
+        outcome.unwrap_or_else(|why| self.record(&format!("  refused: {why}")));
+    }
+
+    /// Draws something that a person does; false if it cannot be done now.
+    pub(super) async fn beside_landfall(&mut self) -> bool {
+        match self.below(20) {
+            0..=5 => self.migrate(),
+            6..=10 => self.start_any(),
+            11 | 12 => self.start_on_neighbour(),
+            13 | 14 => self.reboot().await,
+            15 => self.save(),
+            16..=18 => self.change_disks(),
+            _ => self.set_clock(),
+        }
+        .is_some()
+    }
+
+    fn migrate(&self) -> Option<()> {
+        let found = self.domain(true, |domain| domain.is_running)?;
+        let (to, leaves_definition) = (self.neighbour(found.host)?, !self.one_in(3));
+        let flag = if leaves_definition { "" } else { "--undefinesource" };
+        self.virsh(&found, "migrate", &format!("{} --live --persistent {flag}", self.world.nodes[to].name));
+        let outcome = self.hypervisors().migrate(found.host, to, found.domain.definition.id, leaves_definition);
+        self.record_outcome(outcome);
+        Some(())
+    }
+
+    pub(super) fn start_any(&self) -> Option<()> {
+        let found = self.domain(true, |domain| !domain.is_running && domain.role != VmRole::Replica)?;
+        self.virsh(&found, "start", "");
+        let outcome = self.hypervisors().start(found.host, found.domain.definition.id);
+        self.record_outcome(outcome);
+        Some(())
+    }
+
+    /// The admin has a copy of a dead host's definition, and its disks are on shared storage.
+    fn start_on_neighbour(&self) -> Option<()> {
+        let Found { host: dead, domain } = self.domain(false, |domain| domain.role == VmRole::Primary)?;
+        let (host, vm) = (self.neighbour(dead)?, domain.definition.id);
+        let is_elsewhere = !self.hypervisors().running(vm).is_empty();
+        if is_elsewhere || !self.hypervisors().hosts[host].shares_storage {
+            return None;
+        }
+        self.hypervisors().define(host, domain.definition.clone());
+        self.virsh(&Found { host, domain }, "start", &format!("(defined as on {})", self.world.nodes[dead].name));
+        let outcome = self.hypervisors().start(host, vm);
+        self.record_outcome(outcome);
+        Some(())
+    }
+
+    async fn reboot(&mut self) -> Option<()> {
+        let host = self.one_of((0..self.world.nodes.len()).filter(|host| self.hypervisors().hosts[*host].is_on))?;
+        self.record(&format!("{} reboots", self.world.nodes[host].name));
+        self.world.power_off(&[host]).await;
+        self.pass(Duration::from_secs(3 + self.below(25) as u64)).await;
+        self.world.power_on(host).await;
+        Some(())
+    }
+
+    fn save(&self) -> Option<()> {
+        let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
+        self.virsh(&found, "managedsave", "");
+        self.hypervisors().save(found.host, found.domain.definition.id);
+        Some(())
+    }
+
+    fn change_disks(&self) -> Option<()> {
+        let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
+        let (host, vm, disks) = (found.host, found.domain.definition.id, &found.domain.definition.disks);
+        let free = self.one_of(["vdb", "vdc", "vdd"].into_iter().filter(|target| !disks.contains_key(*target)));
+        let used = self.one_of(disks.keys().skip(1));
+        match self.below(3) {
+            0 => {
+                self.virsh(&found, "attach-disk", free?);
+                self.hypervisors().attach(host, vm, free?);
+            }
+            1 => {
+                self.virsh(&found, "detach-disk", used?);
+                self.hypervisors().detach(host, vm, used?);
+            }
+            _ => {
+                self.virsh(&found, "detach-disk", &format!("{}, and attaches it as {}", used?, free?));
+                self.hypervisors().rename_disk(host, vm, used?, free?);
+            }
+        }
+        Some(())
+    }
+
+    /// A wrong clock blurs every time that the ledger checks, so most histories have none.
+    fn set_clock(&self) -> Option<()> {
+        let error = self.one_of(CLOCK_ERRORS).filter(|_| self.seed % 4 == 3)?;
+        let node = self.one_of(&self.world.nodes)?;
+        self.record(&format!("the clock of {} is off by {error} ms", node.name));
+        node.clock.set_wall_offset(error);
+        self.hypervisors().ledger.tolerance += Duration::from_millis(error.unsigned_abs());
+        Some(())
+    }
+}

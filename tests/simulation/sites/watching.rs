@@ -1,0 +1,177 @@
+//! What is held against the ledger all the time: each new point, each start from a point, and that no write is lost.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_kit::ledger::{Arrival, Content, Disks, Permit};
+use landfall_kit::sim::WALL_START;
+use landfall_proto::id::Root;
+use landfall_proto::model::Goal;
+use landfall_replica::folder::Manifest;
+use landfall_replica::folder::manifest::PointEntry;
+use landfall_store::state::Phase;
+use landfall_vm::launching::is_disk_of_guest;
+
+use super::History;
+use crate::hypervisor::{Started, images};
+
+/// How long a host may need to learn where a VM has gone, once it is in touch.
+const LEARNING: Duration = Duration::from_secs(20);
+/// How long after its command a permit stays although nothing shows that it is needed.
+const PERMIT_GRACE: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub struct Watch {
+    /// The points that were read, by their folders.
+    points: BTreeSet<(PathBuf, Root)>,
+    /// When each host was last seen out of touch.
+    out_of_touch_at: Vec<Duration>,
+    /// The starts from a point whose site has had no owner since.
+    set_back: Vec<Started>,
+}
+
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    // A name with a dot in front is being made or removed.
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')).map(|entry| entry.path()).collect()
+}
+
+/// `folder` and all below it.
+pub fn folders(folder: &Path) -> Vec<PathBuf> {
+    let below = entries(folder).into_iter().filter(|entry| entry.is_dir()).flat_map(|entry| folders(&entry));
+    below.chain([folder.to_owned()]).collect()
+}
+
+pub fn points_in(folder: &Path) -> Vec<PointEntry> {
+    Manifest::load(&folder.join("manifest")).ok().flatten().map(|manifest| manifest.points).unwrap_or_default()
+}
+
+pub fn read_point(folder: &Path, point: &PointEntry) -> Result<Disks, String> {
+    let disks = point.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    disks.map(|disk| Ok((disk.target.to_string(), images::read(&folder.join(&disk.file))?))).collect()
+}
+
+impl History {
+    /// Looks at what has happened since the last time.
+    pub(super) fn watch(&mut self) {
+        self.note_who_could_know();
+        self.read_new_points();
+        let started = std::mem::take(&mut self.hypervisors().started);
+        self.arrivals += started.iter().filter(|one| one.arrival != Arrival::Resumed).count();
+        let mut open = std::mem::take(&mut self.watch.set_back);
+        open.extend(started);
+        open.retain(|started| !self.judge_loss(started));
+        self.watch.set_back = open;
+        let faults = self.hypervisors().faults.join("\n");
+        assert!(faults.is_empty(), "{faults}");
+        assert!(!super::HAS_PANICKED.load(std::sync::atomic::Ordering::Relaxed), "an agent has panicked");
+    }
+
+    fn note_who_could_know(&mut self) {
+        let now = self.now();
+        self.watch.out_of_touch_at.resize(self.world.nodes.len(), now);
+        for host in 0..self.world.nodes.len() {
+            if !self.world.is_in_touch(host) {
+                self.watch.out_of_touch_at[host] = now;
+            }
+            for vm in self.vms() {
+                let (site, since) = self.hypervisors().ledger.counts_at(vm);
+                if site != self.world.nodes[host].site && now >= since.max(self.watch.out_of_touch_at[host]) + LEARNING
+                {
+                    self.hypervisors().hosts[host].could_know.insert(vm);
+                }
+            }
+        }
+    }
+
+    /// The newest point of each replica is a state that its VM has had.
+    fn read_new_points(&mut self) {
+        for (host, vm) in
+            (0..self.world.nodes.len()).flat_map(|host| self.vms().map(move |vm| (host, vm))).collect::<Vec<_>>()
+        {
+            let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
+            let Some(point) = points_in(&folder).pop() else { continue };
+            if self.watch.points.insert((folder.clone(), point.root)) {
+                let judged =
+                    read_point(&folder, &point).and_then(|disks| self.hypervisors().ledger.time_of(vm, &disks));
+                if let Err(why) = judged {
+                    let name = &self.world.nodes[host].name;
+                    self.hypervisors().fault(format!("point {} on {name} is torn: {why}", point.sequence));
+                }
+            }
+        }
+    }
+
+    /// Holds a start from a point against what its site has announced. False if that site cannot say yet.
+    fn judge_loss(&self, Started { vm, host, arrival }: &Started) -> bool {
+        let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
+        let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
+        let announced = match by {
+            Permit::Failover { .. } => state.vm(self.id(*vm)).promotion.map(|one| one.started_at.0 - one.loss.millis),
+            _ => {
+                let restores = state.site.runs.values().filter(|run| run.goal == Goal::Restore);
+                restores.filter_map(|run| Some(run.row(self.id(*vm))?.progress.taken_at?.0)).min()
+            }
+        };
+        if let Some((lost_since, announced)) = lost_since.zip(announced) {
+            let announced = Duration::from_millis(announced.saturating_sub(WALL_START.0));
+            let judged = self.hypervisors().ledger.check_loss(*vm, lost_since, announced);
+            judged.unwrap_or_else(|fault| self.hypervisors().fault(fault));
+        }
+        if let Some(replaced) = replaced {
+            // It must be in the point that undoes the restore, which anybody may remove later.
+            self.find_writes();
+            self.hypervisors().ledger.discard(*vm, replaced);
+        }
+        true
+    }
+
+    /// Ends the permits whose commands have done all that they will.
+    pub(super) fn end_permits(&self) {
+        let states: Option<Vec<_>> = self.world.sites().map(|site| self.world.state(site)).collect();
+        let Some(states) = states.filter(|_| self.now() >= self.typed_at + PERMIT_GRACE) else { return };
+        for vm in self.vms() {
+            let (id, (site, _)) = (self.id(vm), self.hypervisors().ledger.counts_at(vm));
+            let phases: Vec<Phase> = states.iter().map(|state| state.vm(id).phase()).collect();
+            let is_in_run =
+                states.iter().any(|state| state.site.run_of(id).is_some() || state.rewinds_to(id).is_some());
+            let runs = self.hypervisors().running(id).iter().any(|host| self.world.nodes[*host].site == site);
+            let is_sent =
+                phases[site] == Phase::Sending && phases.iter().filter(|phase| **phase == Phase::Sending).count() == 1;
+            let stands = matches!(phases[site], Phase::FailedOver { state, .. } if !state.is_over());
+            self.hypervisors().ledger.retain_permits(vm, |permit| match permit {
+                _ if is_in_run || !runs => true,
+                Permit::Failover { site: at, .. } => *at != site && phases[*at] != Phase::Receiving,
+                Permit::Restore { .. } => false,
+                Permit::Return => {
+                    !(is_sent || stands)
+                        || phases.iter().any(|phase| *phase != Phase::Receiving && *phase != phases[site])
+                }
+            });
+        }
+    }
+
+    /// Each write is in an image of a person's, of a failover or of a branch, or in a listed point.
+    pub(super) fn find_writes(&self) {
+        let mut hypervisors = self.hypervisors();
+        let mut missing = hypervisors.ledger.writes_to_keep();
+        let kept: Vec<PathBuf> = hypervisors.hosts.iter().flat_map(|host| folders(&host.storage())).collect();
+        let own: BTreeSet<&PathBuf> = hypervisors.hosts.iter().map(|host| &host.images).collect();
+        let images = own
+            .into_iter()
+            .chain(kept.iter().filter(|folder| folder.ends_with("images")))
+            .flat_map(|folder| entries(folder));
+        let images = images.map(|image| images::read(&image).unwrap_or_default());
+        let points =
+            kept.iter().flat_map(|folder| points_in(folder).into_iter().map(|point| read_point(folder, &point)));
+        for found in images.chain(points.flatten().map(|disks| disks.into_values().flatten().collect::<Content>())) {
+            missing.retain(|number| !found.contains(number));
+            if missing.is_empty() {
+                return;
+            }
+        }
+        hypervisors.fault(format!("the writes {missing:?} are lost"));
+    }
+}

@@ -1,0 +1,231 @@
+//! The sites of a history: their hosts with the real agent, and the lines between them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_agent::cap_address::host::MachineHosts;
+use landfall_agent::{Agent, Seams, operations};
+use landfall_api::client::Client;
+use landfall_kit::sim::{SeededRandom, SimClock, SimNet, Weather, seeded_crypto};
+use landfall_proto::seam::Outside;
+use landfall_store::State;
+use landfall_vm::attach::Link;
+use landfall_vm::config::{LibvirtConfig, NodeConfig, StorageConfig, Testing, VmServiceConfig, VmServiceKind};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::ground::Ground;
+use crate::disk::SimDisk;
+use crate::hypervisor::service::Service;
+use crate::hypervisor::{Host, Shared};
+use crate::world::{config, is_free};
+
+/// The names of the sites. Their hosts begin with the same letter.
+pub const SITES: [&str; 3] = ["Home", "Away", "Third"];
+/// How often a VM gets a recovery point.
+pub const INTERVAL: Duration = Duration::from_secs(10);
+/// A minute of the product: its patience is measured in these.
+pub const MINUTE: Duration = Duration::from_secs(12);
+
+pub fn cap(site: usize) -> String {
+    format!("{}.example.com", SITES[site].to_lowercase())
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct SiteShape {
+    pub hosts: usize,
+    pub shares_storage: bool,
+}
+
+/// One life of an agent. Its tasks end with it.
+pub struct Life {
+    pub agent: Agent,
+    pub client: Client,
+    /// Closes when the life ends.
+    pub alive: watch::Sender<()>,
+    _tasks: JoinSet<()>,
+}
+
+pub struct Node {
+    pub name: String,
+    pub site: usize,
+    pub clock: Arc<SimClock>,
+    pub life: Option<Life>,
+    /// Whether it has no line to any other host.
+    pub is_cut_off: bool,
+    address: IpAddr,
+    disk: SimDisk,
+}
+
+pub struct World {
+    pub nodes: Vec<Node>,
+    pub hypervisors: Shared,
+    pub ground: Ground,
+    /// The sites that are paired, the lower number first.
+    pub pairs: Vec<[usize; 2]>,
+    /// Those of them that cannot reach each other.
+    pub cut_lines: BTreeSet<[usize; 2]>,
+    pub net: SimNet,
+    seed: u64,
+}
+
+impl World {
+    /// Hosts that are on, without agents.
+    pub fn new(seed: u64, shapes: &[SiteShape], pairs: Vec<[usize; 2]>) -> Self {
+        let (ground, mut hosts, mut nodes) = (Ground::new(), Vec::new(), Vec::new());
+        for (site, shape) in shapes.iter().enumerate() {
+            for number in 1..=shape.hosts {
+                let name = format!("{}{number}", SITES[site][..1].to_lowercase());
+                let root = ground.root.join(&name);
+                let images =
+                    if shape.shares_storage { ground.root.join(SITES[site]) } else { root.clone() }.join("images");
+                let mut host = Host::default();
+                (host.name, host.site, host.shares_storage) = (name.clone(), site, shape.shares_storage);
+                (host.root, host.images) = (root, images);
+                hosts.push(host);
+                let address = Ipv4Addr::new(10, 0, site as u8, number as u8).into();
+                let clock = Arc::new(SimClock::new());
+                nodes.push(Node { name, site, clock, life: None, is_cut_off: false, address, disk: SimDisk::new() });
+            }
+        }
+        let hypervisors = Shared::new(seed, hosts);
+        hypervisors.lock().hosts.iter().for_each(|host| ground.add_storage(&host.storage()));
+        let net = SimNet::new(seed, Weather::CALM);
+        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, seed }
+    }
+
+    pub fn sites(&self) -> std::ops::Range<usize> {
+        0..self.nodes.last().map_or(0, |node| node.site + 1)
+    }
+
+    pub fn hosts_of(&self, site: usize) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|host| self.nodes[*host].site == site).collect()
+    }
+
+    /// The hosts of `site` whose agents run.
+    pub fn agents_of(&self, site: usize) -> Vec<usize> {
+        self.hosts_of(site).into_iter().filter(|host| self.nodes[*host].life.is_some()).collect()
+    }
+
+    pub fn peers_of(&self, site: usize) -> Vec<usize> {
+        self.pairs.iter().filter(|pair| pair.contains(&site)).map(|[one, other]| one + other - site).collect()
+    }
+
+    /// What the owner of `site` has committed, if the site has one.
+    pub fn state(&self, site: usize) -> Option<Arc<State>> {
+        let lives = self.nodes.iter().filter(|node| node.site == site).filter_map(|node| node.life.as_ref());
+        let mut nodes = lives.filter_map(|life| Some(life.agent.membership()?.control.node.clone()));
+        nodes.find(|node| node.owner.acting().is_some()).map(|node| node.state())
+    }
+
+    pub async fn start_agent(&mut self, host: usize) {
+        while !is_free(&self.net, self.nodes[host].address) {
+            sleep(Duration::from_millis(200)).await;
+        }
+        let node = &self.nodes[host];
+        let (agent_life, config) = {
+            let own = &mut self.hypervisors.lock().hosts[host];
+            own.agent_life += 1;
+            (own.agent_life, node_file(node, own))
+        };
+        std::fs::create_dir_all(&config.data_dir).unwrap();
+        let random = SeededRandom::named(self.seed, &format!("{} life {agent_life}", node.name));
+        let crypto = seeded_crypto(u64::from_le_bytes(random.bytes()));
+        let outside =
+            Outside { clock: node.clock.clone(), random: Arc::new(random), net: self.net.node(node.address), crypto };
+        let seams = Seams { outside, storage: Arc::new(node.disk.clone()), hosts: Arc::new(MachineHosts) };
+        let service = Arc::new(Service { hypervisors: self.hypervisors.clone(), host, agent_life });
+        let agent = Box::pin(Agent::start(config, seams, Some(service.clone()))).await.unwrap();
+        let (link, mut tasks) = (Link::new(service, Arc::new(agent.clone())), JoinSet::new());
+        let client = Client::in_process(operations::of(&agent));
+        tasks.spawn(async move { link.run().await });
+        tasks.spawn(operations::watch(agent.clone()));
+        self.nodes[host].life = Some(Life { agent, client, alive: watch::Sender::new(()), _tasks: tasks });
+        self.rewire();
+    }
+
+    /// Nobody hears a goodbye, and its store loses a part of what was not durable. Its VMs run on.
+    pub async fn kill_agent(&mut self, host: usize) {
+        let Some(Life { agent, .. }) = self.nodes[host].life.take() else { return };
+        self.rewire();
+        let life = {
+            let own = &mut self.hypervisors.lock().hosts[host];
+            own.agent_life += 1;
+            own.agent_life
+        };
+        let disk = &self.nodes[host].disk;
+        disk.cut_power(SeededRandom::named(self.seed, &format!("power {host} {life}")).bytes::<1>()[0].into());
+        disk.fail_sync_after(0);
+        agent.stop().await;
+        disk.cut_power(0);
+    }
+
+    pub async fn power_off(&mut self, hosts: &[usize]) {
+        for host in hosts {
+            self.hypervisors.lock().power_off(*host);
+            self.nodes[*host].is_cut_off = true;
+        }
+        self.rewire();
+        for host in hosts {
+            self.kill_agent(*host).await;
+            self.nodes[*host].is_cut_off = false;
+        }
+    }
+
+    /// Starts whatever of a host is off.
+    pub async fn power_on(&mut self, host: usize) {
+        if !self.hypervisors.lock().hosts[host].is_on {
+            self.hypervisors.lock().power_on(host);
+        }
+        if self.nodes[host].life.is_none() {
+            self.start_agent(host).await;
+        }
+    }
+
+    /// Makes the network what the nodes and lines say.
+    pub fn rewire(&self) {
+        self.net.heal_all();
+        let is_out = |node: &Node| node.is_cut_off || node.life.is_none();
+        for (number, one) in self.nodes.iter().enumerate() {
+            let is_cut =
+                |other: &&Node| is_out(one) || is_out(other) || self.cut_lines.contains(&[one.site, other.site]);
+            self.nodes[number + 1..].iter().filter(is_cut).for_each(|other| self.net.cut(one.address, other.address));
+        }
+        let mut hypervisors = self.hypervisors.lock();
+        let now = hypervisors.now();
+        for (node, host) in self.nodes.iter().zip(&mut hypervisors.hosts) {
+            host.answers_since = host.answers_since.or(Some(now)).filter(|_| !is_out(node) && !host.is_service_down);
+        }
+    }
+
+    /// Whether `host` is in touch with its own site, and that with every site that it is paired with.
+    pub fn is_in_touch(&self, host: usize) -> bool {
+        let site = self.nodes[host].site;
+        let hypervisors = self.hypervisors.lock();
+        let is_whole = |site: usize| self.hosts_of(site).into_iter().all(|host| hypervisors.has_answered(host));
+        let has_lines = self.cut_lines.iter().all(|line| !line.contains(&site));
+        hypervisors.has_answered(host)
+            && self.state(site).is_some()
+            && has_lines
+            && self.peers_of(site).into_iter().all(is_whole)
+    }
+}
+
+fn node_file(node: &Node, host: &Host) -> NodeConfig {
+    let kind = VmServiceKind::Libvirt(LibvirtConfig { uri: String::new(), networks: [].into() });
+    NodeConfig {
+        data_dir: host.root.join("data"),
+        vm_service: Some(VmServiceConfig { kind, path: host.vm_path() }),
+        storage: vec![StorageConfig { name: "default".parse().unwrap(), path: host.storage() }],
+        testing: Testing {
+            interval: Some(INTERVAL),
+            point_interval: Some(4 * INTERVAL),
+            minute: Some(MINUTE),
+            ..Testing::default()
+        },
+        ..config(&node.name, node.address)
+    }
+}
