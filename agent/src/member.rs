@@ -198,6 +198,7 @@ impl Membership {
             known: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
             exclusion: Exclusion::default(),
             quarantines: Default::default(),
+            sightings: Default::default(),
             heard: Default::default(),
             runs: Arc::default(),
             tasks: tasks.tasks(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -17,7 +18,7 @@ use super::{Failover, SERVICE_DEADLINE};
 use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_for};
 use crate::node::blocking::blocking;
 use crate::node::peers;
-use crate::node::question;
+use crate::node::{question, sightings};
 use crate::send::record::Record;
 use landfall_api::events::Happening;
 use landfall_vm::launching::is_disk_of_guest;
@@ -102,6 +103,9 @@ impl Failover {
         let before = acknowledged().map_or(0, |point| point.sequence);
         let last = async {
             loop {
+                if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
+                    return Some(PointName { sequence: point.sequence, root: point.root });
+                }
                 self.senders.hurry(vm);
                 if let Some(point) =
                     last_content(before, self.senders.sender_folder(vm).off_since(stopped.run), acknowledged().as_ref())
@@ -109,7 +113,9 @@ impl Failover {
                 {
                     return Some(point);
                 }
-                if self.node.state().vm(vm).departure != Some(departure) {
+                let state = self.node.state();
+                let is_sender = state.primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node.me));
+                if state.vm(vm).departure != Some(departure) || !is_sender {
                     return None;
                 }
                 sleep(CHECK_INTERVAL).await;
@@ -184,7 +190,7 @@ impl Failover {
         timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
     }
 
-    /// The VM as its service reports it once it is off.
+    /// The VM as its service reports it once it is off. Refused while another host runs it.
     pub(super) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let service = self.node.vms.service()?;
         let off = async {
@@ -198,13 +204,14 @@ impl Failover {
                 }
             }
         };
-        timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
+        let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
             Err(Refusal::new(
                 Class::Failed,
                 "still_running",
                 "the VM does not stop, or another program writes to its disks",
             ))
-        })
+        })?;
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
     }
 
     /// Asks the other cluster to take or decline the VM, and commits what it answers.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
@@ -34,7 +35,7 @@ pub(super) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
 impl Failover {
     pub(super) fn reconcile_divergences(&self, state: &Arc<State>) {
         for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
-            let mine = promotion.holder == self.node.me && stands(promotion);
+            let mine = promotion.holder == self.node.me && stands(promotion) && !planted::is(Bug::BranchNotAnnounced);
             if mine && self.telling.lock().insert(vm) {
                 let (this, promotion) = (self.clone(), promotion.clone());
                 self.node.tasks.spawn(async move { this.tell_branch(vm, promotion).await });
@@ -60,7 +61,7 @@ impl Failover {
     /// Whether the other cluster refuses what this node sends because the replica is failed over.
     fn is_refused(&self, vm: VmId) -> bool {
         let fault = self.senders.figures(vm).and_then(|figures| figures.fault);
-        fault.as_ref().and_then(Code::of) == Some(Code::FailedOver)
+        fault.as_ref().and_then(Code::of) == Some(Code::FailedOver) && !planted::is(Bug::BranchNotAnnounced)
     }
 
     /// Notifies the other cluster once, unless the branch ends first: a late notice would be false.
@@ -102,8 +103,10 @@ impl Failover {
         }
         self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {
-            self.stop_primary(vm).await?;
-            self.stopped(vm).await?;
+            if !planted::is(Bug::OldCopyNotStopped) {
+                self.stop_primary(vm).await?;
+                self.stopped(vm).await?;
+            }
             self.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
             let message = format!("VM {vm} is given up here: the branch at {} is kept", rival.from);
             self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));

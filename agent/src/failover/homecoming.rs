@@ -13,6 +13,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::ONLY_COPY;
@@ -36,6 +37,7 @@ use super::volumes::NOT_WRITABLE;
 use super::{Failover, RETRY_PAUSE};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::node::blocking::blocking;
+use crate::node::sightings;
 
 /// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
 const REFRESH: Duration = Duration::from_secs(300);
@@ -107,6 +109,7 @@ impl Failover {
 
     async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         let written = async {
             self.refuse_moving_in(replica).await?;
             self.write_home(replica, None, move |state| arriving(state, vm).is_some()).await
@@ -310,6 +313,9 @@ impl Failover {
                 Err(why) => return Ok((old, Err(why))),
             };
             let mut writing = Writing { to: &to, earlier: &earlier, uses: &uses, volumes: &mut volumes };
+            if is_last && planted::is(Bug::LastDifferencesNotWritten) {
+                return Ok((old, Ok(())));
+            }
             let written = old.update(&mut writing, &mut |percent| {
                 if !is_wanted(&this.node.state()) {
                     return Err(Refusal::new(Class::Refused, ENDED, "the run has ended meanwhile"));

@@ -1,19 +1,26 @@
-//! Locks a VM against starting at every node of the primary's cluster, while its right to run is in transit or unknown,
-//! or another cluster runs a branch of it.
+//! Bars a replicated VM at every node, unless this site has the right to run it or a failover runs it here (R18).
 //!
-//! A lock is set as soon as the departure is applied. It is removed only after a commit has shown that this node's
+//! A lock is set as soon as its reason is applied. It is removed only after a commit has shown that this node's
 //! state is current: a node that was away must not unlock a released VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
-use super::Failover;
+use super::{CHECK_INTERVAL, Failover};
+use crate::decide::failover::hosts::is_barred;
+use crate::node::changes::Changes;
+
+/// The pause after a replica could not be barred. `doctor` names the cause, which mostly needs a person.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
 /// What the VM service was asked since this agent started.
 #[derive(Clone, Default)]
@@ -22,7 +29,7 @@ pub(super) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 impl Failover {
     pub(super) fn reconcile_locks(&self, state: &State) {
         let mut applied = self.locks.0.lock();
-        applied.retain(|vm, _| state.primaries.contains(vm));
+        applied.retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
         let due: Vec<VmId> =
             state.primaries.keys().filter(|vm| applied.get(vm) != Some(&state.is_locked(**vm))).copied().collect();
         drop(applied);
@@ -31,12 +38,33 @@ impl Failover {
         }
     }
 
+    /// Bars the replicas, one after the other. A host that cannot bar must still be able to fail over, so a failure holds
+    /// no VM's other work up. Never ends.
+    pub(super) async fn bar_replicas(&self) {
+        let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
+        while changes.next().await.is_some() {
+            let state = self.node.state();
+            let is_due = |vm: &VmId| {
+                self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me)
+            };
+            for vm in state.replicas.keys().copied().filter(is_due) {
+                let Some(turn) = self.turn_of(vm) else { continue };
+                let barred = self.set_lock(vm, true).await;
+                drop(turn);
+                if let Err(refusal) = barred {
+                    tracing::debug!(%vm, %refusal, "a replica is not barred yet");
+                    sleep(FAILURE_PAUSE).await;
+                    break;
+                }
+            }
+        }
+    }
+
     pub(super) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;
         }
-        let locked = self.node.state().is_locked(vm);
-        self.set_lock(vm, locked).await
+        self.set_lock(vm, is_barred(&self.node.state(), vm, self.node.me)).await
     }
 
     /// Notifies the VM service. Only ever called by the one task that works on the VM.
@@ -45,9 +73,12 @@ impl Failover {
         if !locked {
             self.clear_restore(vm).await?;
         }
-        match self.in_turn("lock a VM", service.lock(vm, locked)).await {
-            // A service that cannot lock has nothing to unlock.
-            Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !locked => {}
+        // A call that fails may have had its effect.
+        self.locks.0.lock().remove(&vm);
+        let is_planted = planted::is(Bug::LeavingVmNotBarred);
+        match self.in_turn("lock a VM", service.lock(vm, locked && !is_planted)).await {
+            // A service that cannot lock has nothing to unlock, and still keeps replicas.
+            Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
             done => done?,
         }
         self.locks.0.lock().insert(vm, locked);

@@ -24,7 +24,8 @@
 //! - `rehearsal`: what a failover would change in a VM, for the plans of both sites;
 //! - `terms`: how much of a VM's definition counts at this site;
 //! - `there`: whether the VM runs at the other cluster, or could;
-//! - `locks`: every node keeps a VM whose right to run is on its way, or disputed, from being started;
+//! - `locks`: every node bars a VM that it may not start;
+//! - `strays`: every node deals with what it has of a VM that the records have elsewhere;
 //! - `reversing` and `returning`: the two halves of a reversal, where the VM runs and where its old disks are;
 //! - `rights`: after `cluster recover`, what this cluster does not know of itself;
 //! - `divergence`: each cluster notifies the other of a branch, and carries out what was decided;
@@ -73,6 +74,7 @@ mod reversing;
 pub mod rights;
 mod runs;
 mod seed_image;
+mod strays;
 mod taking_back;
 mod terms;
 pub mod there;
@@ -124,6 +126,7 @@ pub struct Failover {
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
     turns: Arc<Semaphore>,
     locks: locks::Locks,
+    strays: strays::Strays,
     telling: divergence::Telling,
     homecomings: homecoming::Homecomings,
     /// The test networks of drills.
@@ -134,9 +137,9 @@ impl Failover {
     /// Nothing is done yet; [`Failover::run`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         let (busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default());
-        let (locks, telling, homecomings, test_networks) = Default::default();
+        let (locks, strays, telling, homecomings, test_networks) = Default::default();
         let turns = Arc::new(Semaphore::new(SERVICE_TURNS));
-        Self { node, replicas, senders, busy, settled, kept, turns, locks, telling, homecomings, test_networks }
+        Self { node, replicas, senders, busy, settled, kept, turns, locks, strays, telling, homecomings, test_networks }
     }
 
     /// Does what is to be done, until the task is dropped.
@@ -150,6 +153,7 @@ impl Failover {
             () = self.look_for_obstacles() => {}
             () = self.sweep_folders() => {}
             () = self.watch_bars() => {}
+            () = self.bar_replicas() => {}
             () = old_copies::notify(&self.node) => {}
             () = self.reconcile() => {}
         }
@@ -165,8 +169,8 @@ impl Failover {
             }
             let now = self.node.state();
             self.reconcile_locks(&now);
+            self.reconcile_strays(&now);
             let tests = self.reconcile_runs(&now);
-            self.reconcile_given_up_runs(&now);
             self.reconcile_kept(&now);
             self.reconcile_departures(&now);
             self.reconcile_reversals(&now);
@@ -193,13 +197,9 @@ impl Failover {
     where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
     {
-        if !self.busy.lock().insert(vm) {
-            return;
-        }
-        let (this, work) = (self.clone(), work(self.clone()));
+        let Some(free) = self.turn_of(vm) else { return };
+        let work = work(self.clone());
         self.node.tasks.spawn(async move {
-            // The VM is released even if the work panics.
-            let free = Free { this, vm };
             if let Err(refusal) = work.await {
                 tracing::info!(%vm, %refusal, "a step of a failover failed and is tried again");
                 free.this.fault(vm, Some(refusal));
@@ -208,6 +208,12 @@ impl Failover {
                 free.this.fault(vm, None);
             }
         });
+    }
+
+    /// The right to work on `vm`, unless a task has it. It ends when it is dropped, also in a panic.
+    fn turn_of(&self, vm: VmId) -> Option<Free> {
+        let is_free = self.busy.lock().insert(vm);
+        is_free.then(|| Free { this: self.clone(), vm })
     }
 
     /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".

@@ -1,5 +1,5 @@
-//! Notifies the sites that still have an old copy of a VM which was adopted here, or replicates to a third site. Such a
-//! site may return after months, and must keep that copy from starting.
+//! Notifies the sites that still have an old copy of a VM which was adopted here, or is replicated with a third site.
+//! Such a site may return after months, and must keep that copy from starting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

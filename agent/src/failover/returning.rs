@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
@@ -22,7 +24,7 @@ use super::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
 use crate::node::blocking::blocking;
 use crate::node::peers;
-use crate::node::question;
+use crate::node::{question, sightings};
 use crate::send::capture::image_of;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
@@ -55,11 +57,12 @@ impl Failover {
         // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.
         self.replicas.record(vm, replica.epoch, &guard);
         if let Some(mut report) = own {
-            if report.state != VmState::Stopped {
+            if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
                 // No error here: a run would see it for as long as the disks are read, and fail.
                 report = self.stopped(vm).await?;
             }
+            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             // Without a disk whose size is still being found out, the VM would not come home to it.
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(waiting);

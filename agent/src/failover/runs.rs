@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
@@ -22,9 +23,10 @@ use tokio::time::timeout;
 use super::{Failover, SERVICE_DEADLINE, network};
 use crate::decide::failover::command;
 use crate::node::blocking::blocking;
+use crate::node::sightings;
 use landfall_api::events::Happening;
 use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::folder::run::{self, OwnDisks};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
 /// The end of the name of a test's VM, as in Hyper-V.
@@ -143,6 +145,10 @@ impl Failover {
         let vm = run.replica.vm.id;
         self.replicas.chosen.forget(vm);
         self.step(vm, Step::Preparing, Some(run.vm()));
+        if !run.test && self.has_migrated(&run).await? {
+            self.settled.lock().insert((run.id, run.completed));
+            return Ok(());
+        }
         let store = self.replicas.store(&run.replica).await?;
         let (id, point, test) = (run.id, run.point, run.test);
         if !test {
@@ -157,6 +163,7 @@ impl Failover {
             if self.node.state().moves_in_as(vm).is_some() {
                 return Ok(());
             }
+            self.record_life(vm).await?;
             self.close_moved_out(&run, &store).await?;
         }
         let own = folder.own_disks()?.unwrap_or_default();
@@ -199,6 +206,28 @@ impl Failover {
         self.start(&run, &folder, own).await?;
         self.settled.lock().insert((id, completed));
         Ok(())
+    }
+
+    /// Whether this node has started the VM of a failover, in any boot.
+    pub(super) async fn was_started(&self, run: &Wanted) -> Result<bool, Refusal> {
+        let (folders, id) = (self.replicas.folders(run.replica.vm.id), run.id);
+        blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
+    }
+
+    /// Whether the VM of a failover has been started here, and runs on another host now. Before its first start, this
+    /// waits for the end of the old copies at this site.
+    async fn has_migrated(&self, run: &Wanted) -> Result<bool, Refusal> {
+        let (vm, was_started) = (run.replica.vm.id, self.was_started(run).await?);
+        // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
+        if !was_started && self.node.state().lineage(vm).is_none() {
+            return Ok(false);
+        }
+        let elsewhere = sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
+        if was_started {
+            return Ok(elsewhere.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
+        }
+        elsewhere?;
+        self.set_old_copy_aside(vm).await.map(|()| false)
     }
 
     async fn start(&self, run: &Wanted, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {

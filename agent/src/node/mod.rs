@@ -23,6 +23,7 @@ pub mod question;
 pub mod reach;
 pub(crate) mod rewind;
 pub mod sight;
+pub mod sightings;
 pub mod storage;
 pub mod targets;
 pub mod tasks;
@@ -112,6 +113,8 @@ pub struct Node {
     pub gate: Gate,
     /// The members that flap, as this node sees them.
     pub quarantines: Quarantines,
+    /// What the hosts last said of their VMs.
+    pub sightings: sightings::Sightings,
     /// When each peer last sent something.
     pub heard: heard::Heard,
     /// The step and fault of each failover that this node has a part in.

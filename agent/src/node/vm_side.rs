@@ -29,6 +29,9 @@ pub const STATUS_LIFETIME: Duration = Duration::from_secs(4);
 /// How long a start waits for a recovery point that is being read.
 const START_PATIENCE: Duration = Duration::from_secs(100);
 
+/// How long the service may take to list its VMs before its last report stands in.
+const LIST_PATIENCE: Duration = Duration::from_millis(500);
+
 /// What the service last said.
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
@@ -88,6 +91,8 @@ pub struct VmSide {
     pub offer: Arc<Mutex<Option<Offer>>>,
     /// The findings about marks that keep VMs from starting here.
     pub bars: Arc<Mutex<Vec<Note>>>,
+    /// The findings about VMs that are here although the site's records have them elsewhere.
+    pub strays: Arc<Mutex<Vec<Note>>>,
     /// What is wrong with the trails of this node.
     pub trails: Arc<Mutex<Vec<Note>>>,
     /// The folder of the operator's steps, which it runs.
@@ -106,6 +111,7 @@ impl VmSide {
             retained,
             offer: Arc::default(),
             bars: Arc::default(),
+            strays: Arc::default(),
             trails: Arc::default(),
             steps: None,
             abilities: Arc::default(),
@@ -148,7 +154,8 @@ impl VmSide {
     /// What the service notes of `vm`; without one, all its findings. As many as fit into an answer.
     pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
         let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
-        let (bars, trails) = (self.bars.lock().clone(), self.trails.lock().clone());
+        let bars = [self.strays.lock().clone(), self.bars.lock().clone()].concat();
+        let trails = self.trails.lock().clone();
         let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
         let mut bytes = 0;
         let fits = |note: &Note| {
@@ -243,15 +250,14 @@ impl VmSide {
 
     /// The VMs here as they are reported to other nodes; none while the service does not report.
     pub fn local(&self) -> Vec<LocalVm> {
-        let vms = self.vms().unwrap_or_default();
-        vms.iter()
-            .map(|report| LocalVm {
-                replica: report.role == VmRole::Replica,
-                running: report.state == VmState::Running,
-                fault: report.fault.clone().or_else(|| (report.role == VmRole::Test).then(test_vm)),
-                vm: report.vm.clone(),
-            })
-            .collect()
+        self.vms().unwrap_or_default().iter().map(local).collect()
+    }
+
+    /// The same as the service has them at this moment: a VM may have come since its last report. `None` if it is silent.
+    pub async fn local_now(&self) -> Option<Vec<LocalVm>> {
+        let reported = self.vms()?;
+        let listed = tokio::time::timeout(LIST_PATIENCE, self.service.as_ref()?.list()).await.ok().and_then(Result::ok);
+        Some(listed.as_deref().unwrap_or(&reported).iter().map(local).collect())
     }
 
     /// One VM, if it is here; also `None` if nothing is known.
@@ -266,6 +272,7 @@ impl VmSide {
         Some(found.map(|report| Here {
             since: reported.first_seen.get(&vm).copied().unwrap_or_default(),
             running: report.state == VmState::Running,
+            is_definition: self.abilities.get().is_some_and(|abilities| abilities.defines_vms),
         }))
     }
 
@@ -285,6 +292,15 @@ impl VmSide {
         let reported = Arc::clone(&self.reported.borrow());
         let at = reported.at?;
         (self.clock.now().since(at) < STATUS_LIFETIME).then_some(reported)
+    }
+}
+
+fn local(report: &VmReport) -> LocalVm {
+    LocalVm {
+        replica: report.role == VmRole::Replica,
+        running: report.state == VmState::Running,
+        fault: report.fault.clone().or_else(|| (report.role == VmRole::Test).then(test_vm)),
+        vm: report.vm.clone(),
     }
 }
 

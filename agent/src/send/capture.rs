@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use landfall_proto::id::VmId;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::message::reading::DiskReading;
@@ -14,11 +16,13 @@ use landfall_vm::aside::{BrokeOff, aside};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::decide::send::disk_size;
+use crate::node::Node;
 use crate::node::blocking::blocking;
 pub use crate::send::folder::SenderFolder;
 use crate::send::record::Record;
 use crate::send::room::{ROOM_KEPT, check_index};
 use crate::send::slices::open_at;
+use crate::send::written::refuse_torn;
 use crate::send::written::{Written, without};
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
@@ -68,7 +72,9 @@ pub struct Captured {
 
 /// What is to be captured.
 pub struct Subject<'a> {
-    /// The disks of the VM.
+    /// The VM.
+    pub vm: VmId,
+    /// Its disks.
     pub disks: &'a [DiskSpec],
     /// What to compare with.
     pub base: Base,
@@ -82,12 +88,13 @@ pub struct Subject<'a> {
 
 /// Captures the instant that was `begun`: its change set is in the spool when this returns.
 pub async fn capture(
-    clock: &Arc<dyn Clock>,
+    node: &Node,
     sender_folder: &SenderFolder,
     subject: Subject<'_>,
     begun: (Standstill, Instant),
 ) -> Result<Captured, Refusal> {
-    let Subject { disks, base, sequence, record, written } = subject;
+    let clock = &node.outside.clock;
+    let Subject { vm, disks, base, sequence, record, written } = subject;
     let (standstill, Instant { frozen, views, .. }) = begun;
     let taken_at = clock.wall();
     let stopped = frozen.method == FreezeMethod::Off;
@@ -106,7 +113,8 @@ pub async fn capture(
     let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
         Refusal::new(Class::Failed, "scan", "the scan of the disks ended unexpectedly; the agent's log shows where")
     });
-    let scanned = match scanned.and_then(|scanned| scanned) {
+    let is_whole = refuse_torn(node, vm, frozen.method, Duration::ZERO).await;
+    let scanned = match is_whole.and(scanned).and_then(|scanned| scanned) {
         Ok(scanned) => scanned,
         Err(refusal) => {
             drop(standstill.end().await);

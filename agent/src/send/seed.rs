@@ -166,8 +166,9 @@ async fn write(node: &Node, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> 
             let taken_at = node.outside.clock.wall();
             let (second, images) = (Arc::clone(&writing), frozen.images);
             let scanned = blocking(move || second.bring_up(&images, &views)).await;
+            let is_whole = super::written::refuse_torn(node, vm, frozen.method, std::time::Duration::ZERO).await;
             let ended = standstill.end().await;
-            scanned.and_then(|disks| ended.map(|_| (taken_at, disks)))
+            is_whole.and(scanned).and_then(|disks| ended.map(|_| (taken_at, disks)))
         }
         Err(refusal) => Err(refusal),
     };

@@ -19,10 +19,12 @@ use super::progress::Progress;
 use super::session::{Session, Trouble};
 use super::slices::{Origin, open_at};
 use super::{Sender, SenderState};
-use crate::node::Node;
 use crate::node::blocking::blocking;
+use crate::node::{Node, sightings};
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Activity;
+use landfall_proto::Code;
+use landfall_proto::planted::{self, Bug};
 use landfall_replica::image::{Baseline, ExtentSink, Ranges, scan};
 use landfall_vm::instant::{Asked, Instant, Mark};
 use landfall_vm::service::{FreezeMethod, Image, ImageFormat};
@@ -30,6 +32,9 @@ use landfall_vm::standstill::Standstill;
 
 /// A disk that is read whole in less than a slice, on a worn hard disk: nothing is gained by reading it in several.
 const SMALL_BYTES: u64 = 512 << 20;
+
+/// How old an answer of the other hosts may be before disks are read. They are asked anew afterwards.
+const RECENT: Duration = Duration::from_secs(2);
 
 /// What is known of the changes that a capture is to find.
 #[derive(Clone, Debug, Default)]
@@ -104,6 +109,16 @@ async fn end_marked(node: &Node, standstill: Standstill, newest: Option<Tip>) ->
     Ok(Mark(number))
 }
 
+/// Refuses disks that are read as off while another host runs their VM. That host answered at most `age` ago.
+pub(super) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age: Duration) -> Result<(), Refusal> {
+    if method != FreezeMethod::Off || !node.vms.defines_vms().await? || planted::is(Bug::OffReadWhileItRuns) {
+        return Ok(());
+    }
+    // It is busy only until the other host has become its sender.
+    let busy = |why: Refusal| Refusal { code: Code::VmBusy.word().into(), ..why };
+    sightings::refuse_running_elsewhere(node, vm, age).await.map_err(busy)
+}
+
 impl Sender {
     /// Takes an instant, and spools what differs there from `base`.
     pub(super) async fn take_instant(
@@ -140,9 +155,9 @@ impl Sender {
         let unknown = begun.1.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
         self.sender_folder.note_unknown(unknown.collect(), begun.1.frozen.run, written.since.is_some());
         let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
-        let subject = Subject { disks, base, sequence, record: &line.record, written };
+        let subject = Subject { vm: self.primary.vm.id, disks, base, sequence, record: &line.record, written };
         let (clock, began) = (&self.node.outside.clock, self.node.outside.clock.now());
-        let captured = capture(clock, &self.sender_folder, subject, begun).await;
+        let captured = capture(&self.node, &self.sender_folder, subject, begun).await;
         let captured = captured.map_err(|why| line.patience.explain(why, hold, clock.now().since(began)))?;
         if let Some(cursor) = checked {
             let folder = self.sender_folder.folder.clone();
@@ -218,7 +233,8 @@ impl Sender {
     async fn begin(&self, asked: Asked, hold: Duration, patient: bool) -> Result<(Standstill, Instant), Refusal> {
         let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
         let begin = || Standstill::hold(service, vm.id, hold, asked);
-        if patient { self.busy_wait().until_free(begin).await } else { begin().await }
+        let begun = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
+        refuse_torn(&self.node, vm.id, begun.1.frozen.method, RECENT).await.map(|()| begun)
     }
 
     /// What this cycle reads for the weekly check. A failover never waits for that.

@@ -148,7 +148,7 @@ impl Parts {
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.figures(vm).await)),
             ControlRequest::AwaitSettings(revision) => done(await_settings(node, revision).await),
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
-            ControlRequest::VmsAfter(_, after) => vms_after(node, after),
+            ControlRequest::VmsAfter(_, after) => vms_after(node, after).await,
             ControlRequest::Confirm => confirm(node),
             ControlRequest::Prove { vm, point, begin } => {
                 let proof = Box::pin(self.replicas.prove(vm, point, begin)).await;
@@ -231,8 +231,16 @@ fn not_for_peers() -> Refusal {
     Refusal::new(Class::Refused, "not_allowed", "only members of the cluster may send this request")
 }
 
-fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
-    let (vms, more) = vm_list::page(node.vms.local(), after);
+async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
+    // An empty list would say that nothing runs here.
+    let Some(all) = node.vms.local_now().await else {
+        return ControlAnswer::Refused(Refusal::new(
+            Class::Failed,
+            "vm_service_silent",
+            "its VM service does not report",
+        ));
+    };
+    let (vms, more) = vm_list::page(all, after);
     ControlAnswer::VmsAfter(Form, vms, more)
 }
 

@@ -14,8 +14,10 @@ use super::ask_node;
 use super::large::{self, in_turns};
 use super::moving::{DEADLINE, related};
 use super::starting::{self, Selection};
+use crate::decide::failover::hosts::host_of_images;
 use crate::failover::rehearsal;
 use crate::node::answers::fits;
+use crate::node::{sight, sightings};
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
@@ -91,7 +93,7 @@ pub(super) async fn arrive(
         plan.blockers.extend(
             row.progress.fault.clone().map(|why| Refusal { message: format!("{}: {}", row.name, why.message), ..why }),
         );
-        // At home it stays with the node that has its images.
+        // At home it goes to the node that has its images.
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
     if state.site.half(from, theirs.token).is_none() {
@@ -105,6 +107,7 @@ pub(super) async fn arrive(
     }
     if let Some(disks) = check.map(BTreeMap::from_iter) {
         plan.warnings.extend(starting::short_room(parts).await);
+        plan.warnings.extend(sightings::silence(&parts.node).await);
         plan.notes = in_turns(coming.iter().map(|vm| notes(parts, &state, from, vm, disks.get(&vm.id))).collect())
             .await
             .concat();
@@ -128,7 +131,9 @@ pub(super) async fn notes(
     {
         notes.push("its old copy runs, and will be stopped".to_owned());
     }
-    let node = vm.primary.and_then(|primary| primary.sender).or(vm.replica.map(|replica| replica.holder));
+    let live = sight::offers(&parts.node).into_keys().collect();
+    let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
+    let node = vm.primary.and_then(|primary| primary.sender).or(of_replica);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
         let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
         match ask_node(parts, node, asked, DEADLINE / 2).await {

@@ -22,7 +22,7 @@ use super::{ask_peer, is_new_enough, protecting};
 use crate::decide::site;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
-use crate::node::question;
+use crate::node::{question, sightings};
 use crate::vms::actions::failover;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::census;
@@ -117,6 +117,7 @@ pub(super) async fn leave(
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
+    plan.warnings.extend(sightings::silence(&parts.node).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(homeward::offer(parts, &run).await);
     }

@@ -7,6 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
+use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_vm::service::VmState;
 use landfall_vm::site::{Addressed, Guest, GuestQuestion};
@@ -34,7 +35,9 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
     let (figures, sender) = (parts.node.runs.lock().get(&vm).cloned().unwrap_or_default(), parts.senders.figures(vm));
     let runs = |report: &landfall_vm::service::VmReport| {
-        report.vm.id == running_vm(run, row) && report.state == VmState::Running
+        report.vm.id == running_vm(run, row)
+            && report.state == VmState::Running
+            && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
     };
     let (guest, unaddressed) =
         row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned()).unwrap_or_default();

@@ -11,6 +11,7 @@ use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::Instant;
@@ -85,6 +86,7 @@ pub(super) async fn point_of(
     before: Option<UnixMillis>,
     up_to: Option<u64>,
 ) -> Result<Option<Point>, Refusal> {
+    let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
     let (vm, mut points) = (replica.vm.id, points(parts, state, replica).await?);
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen = async {

@@ -54,10 +54,17 @@ impl State {
         known.zip(present).is_some_and(|(known, present)| known != present)
     }
 
-    /// The old copies of VMs that are here, and whose failover is over. Their sites are notified until they give way.
+    /// The old copies of the VMs that are here or replicate here, and whose failover is over. Their sites are notified
+    /// until they give way: the site that runs such a VM may not be paired with them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
-        let here = self.site.origins.iter().filter(|(vm, _)| self.is_here(**vm));
-        here.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
+        let known = self.site.origins.iter().filter(|(vm, _)| self.is_here(**vm) || self.replicas.contains(vm));
+        known.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
+    }
+
+    /// Whether `site` has an old copy of `vm` that the failover `id` has left there.
+    pub fn knows_old_copy(&self, vm: VmId, site: &Fqdn, id: PromotionId) -> bool {
+        let is_it = |old: &OldCopy| old.site == *site && old.back.id == id;
+        self.left_behind(vm).iter().any(is_it) || self.old_copies().any(|(of, old)| of == vm && is_it(old))
     }
 
     fn is_here(&self, vm: VmId) -> bool {

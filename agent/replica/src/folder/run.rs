@@ -86,6 +86,11 @@ pub fn has_failovers(folder: &Path) -> bool {
     runs_in(folder).iter().any(|(_, test)| !test)
 }
 
+/// Whether the VM of the failover `id` in the folder of a replica was ever started. That folder need not be open.
+pub fn was_started(folder: &Path, id: PromotionId) -> bool {
+    folder.join(run_name(id, false)).join("started").exists()
+}
+
 /// Every file in `folder` and below it.
 pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let failed = |error| fault("list", folder, &error);

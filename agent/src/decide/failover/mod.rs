@@ -1,5 +1,6 @@
 //! What a failover does next, and what it starts.
 
+pub mod hosts;
 pub mod network;
 pub mod seed;
 pub mod switch;
@@ -7,7 +8,7 @@ pub mod switch;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use landfall_proto::id::{DiskTarget, MemberId, VmId};
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
 use landfall_proto::model::{
@@ -101,13 +102,6 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
         None => return None,
     };
     Some(Refusal { message: format!("it is failed over and does not run: {}", why.message), ..why })
-}
-
-/// Whether a VM that a failover has started at `me` is not wanted there any more, without this node having been asked:
-/// the failover was taken back while the node did not answer.
-pub fn is_given_up(vm: &VmRecord<'_>, me: MemberId) -> bool {
-    let runs_here = vm.promotion.is_some_and(|promotion| promotion.holder == me);
-    vm.replica.is_some() && !runs_here && vm.returning.is_none() && !vm.is_right_unknown()
 }
 
 /// The command of a launch over other images: wherever it names one of the primary's, the failover's stands instead.

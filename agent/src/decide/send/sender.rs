@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::MemberId;
 use landfall_proto::model::Primary;
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
 /// How long a VM may be seen on two nodes before that is a conflict: both notice a moved folder within a second or two.
@@ -16,6 +17,8 @@ pub struct Here {
     pub since: Time,
     /// Whether it runs.
     pub running: bool,
+    /// Whether it is a definition, which a migration or a dead host may leave behind. A VM's folder is the VM itself.
+    pub is_definition: bool,
 }
 
 /// What this node should commit about its part.
@@ -37,6 +40,9 @@ pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bo
     let Some(here) = here else {
         return (primary.sender == Some(me) || rival).then_some(Step::Release);
     };
+    if here.is_definition && !here.running {
+        return next_with_definition(primary, me);
+    }
     match primary.sender {
         Some(sender) if sender == me => None,
         None => Some(Step::Claim { down: false }),
@@ -44,6 +50,19 @@ pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bo
         Some(_) if sender_down && here.running => Some(Step::Claim { down: true }),
         Some(_) if sender_down || rival => None,
         Some(_) => (now.since(here.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
+    }
+}
+
+/// The next step of a node that has only a definition of the VM. It gives way to a node that runs the VM, which has become
+/// a rival. So the sender is always the node that has run it last.
+fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
+    let is_rival = primary.rivals.contains(&me);
+    match primary.sender {
+        Some(sender) if sender == me => {
+            (!primary.rivals.is_empty() && !planted::is(Bug::SenderStaysWithDefinition)).then_some(Step::Release)
+        }
+        Some(_) => is_rival.then_some(Step::Release),
+        None => (is_rival || primary.rivals.is_empty()).then_some(Step::Claim { down: false }),
     }
 }
 
@@ -95,7 +114,7 @@ mod tests {
     }
 
     fn here(running: bool) -> Option<Here> {
-        Some(Here { since: Time::default(), running })
+        Some(Here { since: Time::default(), running, is_definition: false })
     }
 
     fn at(ms: u64) -> Time {
@@ -144,7 +163,7 @@ mod tests {
             down in any::<bool>(),
         ) {
             let rivals: Vec<u64> = rivals.into_iter().filter(|rival| Some(*rival) != sender).collect();
-            let here = seen.map(|(since, running)| Here { since: at(since), running });
+            let here = seen.map(|(since, running)| Here { since: at(since), running, is_definition: false });
             let step = next(&primary(sender, &rivals), id(2), here, down, at(20_000));
             match step {
                 Some(Step::Release) => prop_assert!(here.is_none() && (sender == Some(2) || rivals.contains(&2))),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::model::{DiskSpec, PointName, Primary, PromotionId};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
@@ -72,7 +73,8 @@ pub(super) fn differing(
         }
         let disk =
             RestoredDisk { number: disks.len() as u16, image: image.clone(), from: *from, to: *to, bytes: then.bytes };
-        disks.extend((from != to).then_some(disk));
+        let is_planted = !disks.is_empty() && planted::is(Bug::RestoreSkipsDisk);
+        disks.extend((from != to && !is_planted).then_some(disk));
     }
     Ok(disks)
 }

@@ -9,6 +9,7 @@ use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PointName, PromotionId, Replica};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -356,6 +357,9 @@ pub(crate) async fn step_of_run(
 
 fn choose(parts: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
     prepared.choice.loss = loss(points, point, parts.node.outside.clock.wall().0);
+    if planted::is(Bug::LossNotAnnounced) {
+        prepared.choice.loss = Default::default();
+    }
     prepared.plan.point = Some(point.sequence);
     prepared.plan.taken_at = Some(point.taken_at.into());
     prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));

@@ -10,7 +10,7 @@ use landfall_store::State;
 use crate::decide::failover::obstacles;
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
-use crate::node::notes;
+use crate::node::{notes, sightings};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
@@ -73,7 +73,9 @@ pub(crate) async fn prepare_there(
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }
-    let (notes, there) = tokio::join!(sender_notes(node, primary), ask_there(node, state, primary));
+    let (notes, there, silence) =
+        tokio::join!(sender_notes(node, primary), ask_there(node, state, primary), sightings::silence(node));
+    plan.warnings.extend(silence);
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));
     match there {

@@ -5,12 +5,13 @@ use std::time::Duration;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
 use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
 use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, Primary, PromotionId, Replica};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::failover::not_running;
 use crate::node::question;
-use crate::node::vm_list;
+use crate::node::sightings;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, replica_at};
 use landfall_api::events::Happening;
@@ -19,6 +20,9 @@ use landfall_vm::service::MISSING_AT_REPLICA;
 
 /// How long another node of this cluster may take to say what it has: less than the asking peer waits.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// How old the hosts' answers may be. A site's plan asks about all its VMs at once.
+const SIGHTING_AGE: Duration = Duration::from_millis(500);
 
 /// What a peer asks about a VM that it released.
 #[derive(Clone, Copy, Debug)]
@@ -160,18 +164,11 @@ pub async fn runs(parts: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let Some(primary) = state.primaries.get(&vm).filter(may_ask) else {
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
-    if state.vm(vm).is_released() {
+    if planted::is(Bug::OffAssumed) {
         return ControlAnswer::Runs(Some(false));
     }
-    let listed = match primary.sender {
-        None => return ControlAnswer::Runs(None),
-        Some(sender) if sender == node.me => node.vms.local(),
-        Some(sender) => match vm_list::of_member(node, sender, ASK_DEADLINE).await {
-            Some(listed) => listed,
-            None => return ControlAnswer::Runs(None),
-        },
-    };
-    ControlAnswer::Runs(listed.iter().find(|local| local.vm.id == vm && !local.replica).map(|local| local.running))
+    let runs = sightings::recent(node, SIGHTING_AGE).await.of(vm).runs(primary.sender);
+    ControlAnswer::Runs(runs.or(state.vm(vm).is_released().then_some(false)))
 }
 
 #[cfg(test)]

@@ -202,7 +202,7 @@ pub async fn abandon(parts: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, look
 fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
         // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
-        let is_its = state.lineage(vm) == Some(id) || state.old_copy_at(vm, from).is_some_and(|old| old.back.id == id);
+        let is_its = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
         let stands = state.has_vm_itself(vm) || (look && is_its);
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }

@@ -81,7 +81,10 @@ pub(crate) async fn census(node: &Node) -> Census {
     let mut local = BTreeMap::new();
     for (name, vms) in join_all(asked).await {
         for vm in vms.into_iter().filter(|vm| !vm.replica) {
-            local.insert(vm.vm.id, (name.clone(), vm));
+            // A migration may leave a definition behind.
+            if vm.running || !local.contains_key(&vm.vm.id) {
+                local.insert(vm.vm.id, (name.clone(), vm));
+            }
         }
     }
     Census { local }

@@ -154,16 +154,15 @@ impl Ledger {
     /// A start from a point, if a command allows it.
     fn set_back(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
         let (vm, Start { place, disks, at, .. }) = (&self.vms[number], start);
-        let newest = disks.values().filter_map(|content| content.last()).max().map(|last| self.writes[last - 1].at);
         let time_of = |permit: &Permit| match *permit {
             Permit::Failover { site, before } => (site == place.site).then_some(before),
             Permit::Restore { before } => Some(before),
             Permit::Return => None,
         };
         let mut permits = vm.permits.iter().rev().filter_map(|permit| Some((*permit, time_of(permit)?))).peekable();
-        if permits.peek().is_none() || vm.moment_of(disks).is_none() {
-            return Ok(None);
-        }
+        let Some(moment) = vm.moment_of(disks).filter(|_| permits.peek().is_some()) else { return Ok(None) };
+        let of_point = disks.iter().filter(|(target, _)| moment.disks.contains_key(*target));
+        let newest = of_point.filter_map(|(_, content)| content.last()).max().map(|last| self.writes[last - 1].at);
         let is_in_time = |before: Duration| newest.is_none_or(|newest| newest <= before + self.tolerance);
         let Some((by, _)) = permits.find(|(_, before)| before.is_none_or(is_in_time)) else {
             return Err(format!("{} has a write of {newest:?}, later than the time of {:?}", vm.name, vm.permits));

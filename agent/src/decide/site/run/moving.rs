@@ -11,6 +11,7 @@ use super::{
     FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
     last_step, node_silent, see_status,
 };
+use crate::decide::failover::hosts::host_of_images;
 
 /// A percentage is committed in steps of this size.
 const PERCENT_STEP: u8 = 5;
@@ -180,8 +181,9 @@ impl Situation<'_> {
             _ if there.step.is_over() => self.fail(row, there.fault.clone().unwrap_or_else(|| ended_otherwise(row))),
             RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
             RunStep::Protecting if there.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
-                let writing = Progress { node: node(vm.replica?.holder), ..self.at(row, RunStep::Writing) };
-                self.hand_over(row).or_else(|| advance(row, writing, None))
+                let replica = vm.replica.filter(|replica| replica.handover.is_none())?;
+                let writing = Progress { node: node(replica.holder), ..self.at(row, RunStep::Writing) };
+                self.hand_over(row).or_else(|| self.to_own_images(row)).or_else(|| advance(row, writing, None))
             }
             RunStep::Writing => self.writing(row),
             // The other site releases only after this: a VM that was off must not start for a moment.
@@ -195,6 +197,14 @@ impl Situation<'_> {
                 self.unless(row, own.or(there.obstacle.as_ref().map(|(obstacle, _)| obstacle)), FOR_EVER)
             }
         }
+    }
+
+    /// The replica has left the host of the VM's images while that was down. If it cannot return, the VM gets new images.
+    fn to_own_images(&self, row: &RunVm) -> Option<Order> {
+        let (host, replica) = (host_of_images(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
+        let is_hopeless = self.has_passed(row.progress.since, SILENT_MINUTES) && !replica.in_sync.contains(&host);
+        let is_due = host != replica.holder && !is_hopeless;
+        is_due.then_some(Order::HandOver(row.vm, host))
     }
 
     pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {

@@ -24,6 +24,8 @@ use crate::site::{Bars, HALF_WRITTEN};
 const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
 /// What the hook says, by which its refusal is known.
 const SAID: &str = "another cluster has the right to run this VM";
+/// What it says to a VM that is failed over on another host.
+const FAILED_OVER: &str = "this VM is failed over, and must stay on its host until it is protected again";
 /// The code with which a hook is refused that libvirt may not run.
 pub(super) const FORBIDDEN: &str = "hook_forbidden";
 /// The domain that proves that the hook works. It has no disk, and is never started where the hook works.
@@ -253,6 +255,13 @@ while IFS= read -r line; do
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
     if [ -e "$locks/$vm" ]; then
+      while IFS= read -r line; do
+        case $line in *'<landfall:role '*part=?failed-over*)
+          echo "{FAILED_OVER}: \`landfall status\` shows how" >&2
+          exit 1
+          ;;
+        esac
+      done
       echo "{SAID}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
