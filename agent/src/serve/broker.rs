@@ -11,6 +11,7 @@ use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
 use landfall_proto::message::control::HolderFigures;
+use landfall_proto::model::VmSpec;
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -28,9 +29,12 @@ use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
 use crate::node::peers;
 use crate::node::question;
-use crate::node::sight;
 use crate::node::targets::control_target;
+use crate::node::{sight, sightings};
 use landfall_api::events::Happening;
+
+/// How old the hosts' answers may be when a replica is placed. A whole site is placed within seconds.
+const SIGHTING_AGE: Duration = Duration::from_secs(2);
 
 /// How long a question waits for this agent to apply what the asker has already seen.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -225,8 +229,24 @@ pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Resul
     self::place(node, primary, place).await
 }
 
+/// Refuses a first replica of a VM that runs at this site: every host would bar that VM.
+async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), Refusal> {
+    let state = node.state();
+    if state.vm(vm.id).peer().is_some() || state.permit(primary).is_err() {
+        return Ok(());
+    }
+    let runs_on = sightings::recent(node, SIGHTING_AGE).await.of(vm.id).runs_on;
+    let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
+    let site = state.cap().unwrap_or(primary);
+    let message = format!("a VM with the UUID of {} runs on {} at {site}", vm.name, host.node);
+    Err(Refusal::new(Class::Refused, "vm_exists", message)
+        .field("vm")
+        .remedy("find out which of the two VMs is the old copy, and stop it or give it a new UUID"))
+}
+
 /// Places a replica as the owner: chooses, commits, and waits until the chosen node has registered it.
 pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
+    refuse_own_vm(node, primary, &place.vm).await?;
     let mut except: Option<MemberId> = None;
     let mut instead_of = place.instead_of;
     let mut silent: Vec<NodeName> = Vec::new();

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
 pub use definition::Definition;
-use landfall_kit::ledger::{self, Arrival, Disks, Ledger, Place, Start, Stopper};
+use landfall_kit::ledger::{self, Arrival, Disks, Ledger, Permit, Place, Start, Stopper};
 use landfall_kit::sim::SeededRandom;
 use landfall_proto::id::VmId;
 use landfall_vm::service::VmRole;
@@ -265,6 +265,13 @@ impl Hypervisors {
                     other.could_know.remove(&vm);
                 }
             });
+        }
+        if matches!(arrival, Arrival::SetBack { by: Permit::Failover { .. }, .. }) {
+            // An earlier failover may have been taken back since.
+            self.hosts
+                .iter_mut()
+                .filter(|other| other.site != place.site)
+                .for_each(|other| _ = other.could_know.remove(&vm));
         }
         self.started.push(Started { vm, host, arrival });
         Ok(())

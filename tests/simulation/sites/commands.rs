@@ -136,7 +136,7 @@ impl History {
     }
 
     /// The other site of a VM's replication, as `site` has it.
-    fn peer(&self, vm: usize, site: usize) -> Option<usize> {
+    pub(super) fn peer(&self, vm: usize, site: usize) -> Option<usize> {
         let state = self.world.state(site)?;
         let peer = state.vm(self.id(vm)).peer()?.to_string();
         self.world.sites().find(|other| cap(*other) == peer)
@@ -176,6 +176,9 @@ impl History {
         self.record(&format!("{}$ landfall {line}", self.world.nodes[host].name));
         let permits = self.permits(self.world.nodes[host].site, line, named);
         permits.iter().for_each(|(vm, permit)| self.hypervisors().ledger.permit(*vm, *permit));
+        if permits.iter().any(|(_, permit)| matches!(permit, Permit::Failover { .. })) {
+            self.failovers_typed_at.push(self.now());
+        }
         let stopping = named.filter(|_| line.starts_with("vm stop")).map(|vm| self.id(vm));
         self.hypervisors().stopping = stopping;
         let call = self.world.call(host, line);

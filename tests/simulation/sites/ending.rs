@@ -12,11 +12,21 @@ use super::world::{INTERVAL, MINUTE, SITES, cap};
 /// How long runs may take to end once nothing is broken: the product's longest patience, and some more.
 const SETTLING: Duration = MINUTE.saturating_mul(20);
 /// How often a person looks at `status` before giving up.
-const LOOKS: usize = 14;
+const LOOKS: usize = 10;
 
-/// The commands that a sentence quotes.
+/// A command that a site suggests for a VM.
+#[derive(PartialEq)]
+struct Advice {
+    site: usize,
+    vm: usize,
+    command: String,
+    sentence: String,
+}
+
+/// The commands that a sentence names.
 fn quoted(sentence: &Value) -> impl Iterator<Item = &str> {
-    sentence.as_str().unwrap_or_default().split('`').skip(1).step_by(2)
+    let sentence = sentence.as_str().unwrap_or_default();
+    sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "))
 }
 
 /// Whether a command only shows something.
@@ -43,13 +53,14 @@ impl History {
         for _ in 0..3 {
             self.start_any();
         }
+        let mut followed = Vec::new();
         for _ in 0..LOOKS {
             let since = self.now();
             if self.wait_until(3 * INTERVAL, |history| history.vms().all(|vm| history.is_protected(vm, since))).await {
                 self.check_places().await;
                 return self.find_writes();
             }
-            self.follow_advice(since).await;
+            self.follow_advice(since, &mut followed).await;
             self.wait_until(SETTLING, Self::is_at_rest).await;
         }
         panic!("the advice does not end at a protected VM");
@@ -129,39 +140,50 @@ impl History {
         }
     }
 
-    /// Types the first advice of `status` that is accepted, beginning at the site whose VM counts.
-    async fn follow_advice(&mut self, since: Duration) {
+    /// Types the first advice of `status` that is accepted, beginning at the site whose VM counts. Advice that was
+    /// `followed` before comes last.
+    async fn follow_advice(&mut self, since: Duration, followed: &mut Vec<Advice>) {
         let Some(vm) = self.vms().find(|vm| !self.is_protected(*vm, since)) else { return };
-        let (name, (first, _)) = (self.name(vm), self.hypervisors().ledger.counts_at(vm));
+        let (first, _) = self.hypervisors().ledger.counts_at(vm);
+        let mut all = Vec::new();
         for site in [first].into_iter().chain(self.world.sites().filter(|site| *site != first)) {
-            let host = self.world.hosts_of(site)[0];
-            let status = self.world.read(host, "status").await;
-            let row = status["vms"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|row| row["name"] == name)
-                .cloned()
-                .unwrap_or_default();
-            let steps = [&status["site"]["next"], &row["next"]]
-                .into_iter()
-                .filter(|next| next["need"] == "due" && next["site"] != "there");
-            let findings = status["doctor"]["findings"].as_array().into_iter().flatten();
-            let findings = findings.filter(|finding| finding.to_string().contains(&name));
-            let sentences = steps.map(|next| &next["sentence"]).chain(findings.map(|finding| &finding["remedy"]));
-            for sentence in sentences {
-                let Some(command) = quoted(sentence).find(|command| !only_shows(command)) else { continue };
-                self.record(&format!("{} advises: {sentence}", SITES[site]));
-                if self.obey(host, vm, command, sentence.as_str().unwrap_or_default()).await {
-                    return;
-                }
+            all.extend(self.advice_at(site, vm).await);
+        }
+        all.sort_by_key(|advice| followed.iter().filter(|earlier| *earlier == advice).count());
+        for advice in all {
+            self.record(&format!("{} advises: {}", SITES[advice.site], advice.sentence));
+            let is_accepted = self.obey(&advice).await;
+            followed.push(advice);
+            if is_accepted {
+                return;
             }
         }
     }
 
-    /// Whether the command was accepted. A command of virsh is typed on the host that the `sentence` names.
-    async fn obey(&mut self, host: usize, vm: usize, command: &str, sentence: &str) -> bool {
-        let (site, id) = (self.world.nodes[host].site, self.id(vm));
+    /// What `status` at `site` says to do about a VM.
+    async fn advice_at(&self, site: usize, vm: usize) -> Vec<Advice> {
+        let (name, status) = (self.name(vm), self.world.read(self.world.hosts_of(site)[0], "status").await);
+        let row = status["vms"].as_array().into_iter().flatten().find(|row| row["name"] == name);
+        let steps = [&status["site"]["next"], &row.unwrap_or(&Value::Null)["next"]].into_iter();
+        let steps =
+            steps.filter(|next| (next["need"] == "due" || next["action"] == "enable") && next["site"] != "there");
+        let findings = status["doctor"]["findings"].as_array().into_iter().flatten();
+        let findings = findings.filter(|finding| finding.to_string().contains(&name));
+        let sentences = steps.map(|next| &next["sentence"]).chain(findings.map(|finding| &finding["remedy"]));
+        let advice = |sentence: &Value| {
+            let command = quoted(sentence).find(|command| !only_shows(command))?.to_owned();
+            Some(Advice { site, vm, command, sentence: sentence.as_str()?.to_owned() })
+        };
+        sentences.filter_map(advice).collect()
+    }
+
+    /// Whether the command was accepted. A command of virsh is typed on the host that the sentence names.
+    async fn obey(&mut self, Advice { site, vm, command, sentence }: &Advice) -> bool {
+        let (vm, id) = (*vm, self.id(*vm));
+        let there = self.peer(vm, *site).filter(|_| sentence.contains(&format!("{command}` there")));
+        let named = self.world.sites().find(|other| sentence.contains(&format!("{command}` at {}", cap(*other))));
+        let site = there.or(named).unwrap_or(*site);
+        let host = self.world.hosts_of(site)[0];
         if let Some(verb) = command.strip_prefix("virsh ").and_then(|rest| rest.split(' ').next()) {
             let named =
                 self.world.hosts_of(site).into_iter().find(|host| sentence.contains(&self.world.nodes[*host].name));
@@ -176,6 +198,9 @@ impl History {
                 }
                 _ => false,
             };
+        }
+        if !command.starts_with("landfall ") {
+            return false;
         }
         let peer = cap(self.one_of(self.world.peers_of(site)).unwrap());
         let fill = |word| match word {

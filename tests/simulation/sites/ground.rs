@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change, mount_remount};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-/// The folder that this process covers with its own.
-const COVERED: &str = "/dev/shm";
+/// The folder that this process covers with its own. Below /dev the agent would take images for devices.
+const COVERED: &str = "/mnt";
 /// The size of a storage that is not full. It takes memory only for what is written.
 const ROOM: &str = "size=200g";
 
@@ -33,7 +33,7 @@ impl Ground {
             return Self { root: COVERED.into(), folder: None };
         }
         landfall_kit::say_skipped("full storage in a simulated history", "root");
-        let folder = tempfile::tempdir_in(COVERED).or_else(|_| tempfile::tempdir()).unwrap();
+        let folder = tempfile::tempdir().unwrap();
         Self { root: folder.path().to_owned(), folder: Some(folder) }
     }
 

@@ -48,6 +48,7 @@ struct History {
     vms: Vec<VmId>,
     /// When the last command ended.
     typed_at: Duration,
+    failovers_typed_at: Vec<Duration>,
     /// The VMs whose replication a person has ended at some time.
     disabled: BTreeSet<usize>,
     /// How often a VM has started in another way than where and as it was.
@@ -67,8 +68,8 @@ impl History {
         let world = World::new(seed, &shapes, pairs);
         world.hypervisors.lock().ledger.tolerance = DATING;
         world.hypervisors.lock().record(&format!("{shapes:?}, paired as {:?}", world.pairs));
-        let (watch, vms, disabled) = Default::default();
-        Self { world, watch, random, seed, vms, typed_at: Duration::ZERO, disabled, arrivals: 0 }
+        let (watch, vms, failovers_typed_at, disabled) = Default::default();
+        Self { world, watch, random, seed, vms, typed_at: Duration::ZERO, failovers_typed_at, disabled, arrivals: 0 }
     }
 
     fn hypervisors(&self) -> MutexGuard<'_, Hypervisors> {

@@ -109,7 +109,12 @@ impl History {
         let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
         let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
         let announced = match by {
-            Permit::Failover { .. } => state.vm(self.id(*vm)).promotion.map(|one| one.started_at.0 - one.loss.millis),
+            Permit::Failover { .. } => state.vm(self.id(*vm)).promotion.map(|promotion| {
+                // The loss counts from the command. Its point may be read back before the failover is committed.
+                let typed_at = self.failovers_typed_at.iter().map(|at| WALL_START.0 + at.as_millis() as u64);
+                let typed_at = typed_at.rev().find(|at| *at <= promotion.started_at.0);
+                typed_at.unwrap_or(promotion.started_at.0) - promotion.loss.millis
+            }),
             _ => {
                 let restores = state.site.runs.values().filter(|run| run.goal == Goal::Restore);
                 restores.filter_map(|run| Some(run.row(self.id(*vm))?.progress.taken_at?.0)).min()
@@ -143,7 +148,7 @@ impl History {
             let stands = matches!(phases[site], Phase::FailedOver { state, .. } if !state.is_over());
             self.hypervisors().ledger.retain_permits(vm, |permit| match permit {
                 _ if is_in_run || !runs => true,
-                Permit::Failover { site: at, .. } => *at != site && phases[*at] != Phase::Receiving,
+                Permit::Failover { site: at, .. } => *at != site && matches!(phases[*at], Phase::FailedOver { .. }),
                 Permit::Restore { .. } => false,
                 Permit::Return => {
                     !(is_sent || stands)

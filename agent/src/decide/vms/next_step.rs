@@ -67,7 +67,7 @@ impl WayBack {
 /// What comes next; `None` if nothing can be done now.
 pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
-        let sentence = "`landfall vm enable` gives it a replica at another site".to_owned();
+        let sentence = "`landfall vm enable VM --to SITE` gives it a replica at another site".to_owned();
         return Some(optional(Action::Enable, sentence));
     };
     let advice = Advice { state, vm, seen, peer };

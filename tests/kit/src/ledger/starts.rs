@@ -116,8 +116,10 @@ impl Ledger {
         let is_it = |version: &Version| version.runs_on.is_none() && vm.moments[version.head].disks == start.disks;
         let Some(index) = vm.versions.iter().rposition(is_it) else { return Ok(None) };
         let before = vm.versions[index].clone();
+        let head = before.head;
         let version = Version { site: place.site, runs_on: Some(place.host), is_owed_a_start: false, ..before };
-        let is_failover = |permit: &Permit| matches!(permit, Permit::Failover { site, .. } if *site == place.site);
+        let is_late = |before: Option<Duration>| before.is_some_and(|time| vm.moments[head].since > time);
+        let is_failover = |permit: &Permit| matches!(*permit, Permit::Failover { site, before } if site == place.site && !is_late(before));
         if before.site != place.site && vm.permits.iter().any(is_failover) {
             // Its own site has not given it up, and keeps that version.
             return Ok(None);
