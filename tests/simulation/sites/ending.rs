@@ -14,28 +14,6 @@ const SETTLING: Duration = MINUTE.saturating_mul(20);
 /// How often a person looks at `status` before giving up.
 const LOOKS: usize = 10;
 
-/// A command that a site suggests for a VM.
-#[derive(PartialEq)]
-struct Advice {
-    site: usize,
-    vm: usize,
-    command: String,
-    sentence: String,
-}
-
-/// The commands that a sentence names.
-fn quoted(sentence: &Value) -> impl Iterator<Item = &str> {
-    let sentence = sentence.as_str().unwrap_or_default();
-    sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "))
-}
-
-/// Whether a command only shows something.
-fn only_shows(command: &str) -> bool {
-    ["status", "show", "list", "doctor", "tail", "--dry-run", "locate"]
-        .iter()
-        .any(|word| command.split(' ').any(|own| own == *word))
-}
-
 impl History {
     pub(super) async fn end(&mut self) {
         self.record("all faults end");
@@ -138,89 +116,5 @@ impl History {
                 assert!(is_told, "status at {} does not say that {name} runs on {node}: {row}", SITES[site]);
             }
         }
-    }
-
-    /// Types the first advice of `status` that is accepted, beginning at the site whose VM counts. Advice that was
-    /// `followed` before comes last.
-    async fn follow_advice(&mut self, since: Duration, followed: &mut Vec<Advice>) {
-        let Some(vm) = self.vms().find(|vm| !self.is_protected(*vm, since)) else { return };
-        let (first, _) = self.hypervisors().ledger.counts_at(vm);
-        let mut all = Vec::new();
-        for site in [first].into_iter().chain(self.world.sites().filter(|site| *site != first)) {
-            all.extend(self.advice_at(site, vm).await);
-        }
-        all.sort_by_key(|advice| followed.iter().filter(|earlier| *earlier == advice).count());
-        for advice in all {
-            self.record(&format!("{} advises: {}", SITES[advice.site], advice.sentence));
-            let is_accepted = self.obey(&advice).await;
-            followed.push(advice);
-            if is_accepted {
-                return;
-            }
-        }
-    }
-
-    /// What `status` at `site` says to do about a VM.
-    async fn advice_at(&self, site: usize, vm: usize) -> Vec<Advice> {
-        let (name, status) = (self.name(vm), self.world.read(self.world.hosts_of(site)[0], "status").await);
-        let row = status["vms"].as_array().into_iter().flatten().find(|row| row["name"] == name);
-        let steps = [&status["site"]["next"], &row.unwrap_or(&Value::Null)["next"]].into_iter();
-        let steps =
-            steps.filter(|next| (next["need"] == "due" || next["action"] == "enable") && next["site"] != "there");
-        let findings = status["doctor"]["findings"].as_array().into_iter().flatten();
-        let findings = findings.filter(|finding| finding.to_string().contains(&name));
-        let sentences = steps.map(|next| &next["sentence"]).chain(findings.map(|finding| &finding["remedy"]));
-        let advice = |sentence: &Value| {
-            let command = quoted(sentence).find(|command| !only_shows(command))?.to_owned();
-            Some(Advice { site, vm, command, sentence: sentence.as_str()?.to_owned() })
-        };
-        sentences.filter_map(advice).collect()
-    }
-
-    /// Whether the command was accepted. A command of virsh is typed on the host that the sentence names.
-    async fn obey(&mut self, Advice { site, vm, command, sentence }: &Advice) -> bool {
-        let (vm, id) = (*vm, self.id(*vm));
-        let there = self.peer(vm, *site).filter(|_| sentence.contains(&format!("{command}` there")));
-        let named = self.world.sites().find(|other| sentence.contains(&format!("{command}` at {}", cap(*other))));
-        let site = there.or(named).unwrap_or(*site);
-        let host = self.world.hosts_of(site)[0];
-        if let Some(verb) = command.strip_prefix("virsh ").and_then(|rest| rest.split(' ').next()) {
-            let named =
-                self.world.hosts_of(site).into_iter().find(|host| sentence.contains(&self.world.nodes[*host].name));
-            let host = named.unwrap_or(host);
-            self.record(&format!("{}$ {command}", self.world.nodes[host].name));
-            let mut hypervisors = self.hypervisors();
-            return match verb {
-                "start" => hypervisors.start(host, id).is_ok(),
-                "undefine" => hypervisors.undefine(host, id).is_ok(),
-                "shutdown" | "destroy" => {
-                    hypervisors.hosts[host].runs(id).then(|| hypervisors.destroy(host, id)).is_some()
-                }
-                _ => false,
-            };
-        }
-        if !command.starts_with("landfall ") {
-            return false;
-        }
-        let peer = cap(self.one_of(self.world.peers_of(site)).unwrap());
-        let fill = |word| match word {
-            "VM" => self.name(vm),
-            "SITE" | "CAP" => peer.clone(),
-            word => word.to_owned(),
-        };
-        let mut line = command.split(' ').skip(1).map(fill).collect::<Vec<_>>().join(" ");
-        let mut answer = self.type_at(host, &line, false).await;
-        // A person answers the question, and names a site if asked to.
-        for _ in 0..2 {
-            match answer.error() {
-                error if error.starts_with("not_confirmed") => line += " --yes",
-                error if answer.is_refused() && error.contains("--to") && !line.contains("--to") => {
-                    line += &format!(" --to {peer}")
-                }
-                _ => break,
-            }
-            answer = self.type_at(host, &line, false).await;
-        }
-        !answer.is_refused()
     }
 }

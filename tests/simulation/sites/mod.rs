@@ -2,11 +2,12 @@
 //!
 //! A step is one of the `commands`, one of the `accidents`, or something that `people` do beside Landfall. It does not wait
 //! for the step before it. `watching` holds all that happens against the ledger, and `ending` has what must hold once the
-//! faults are over.
+//! faults are over and a person has followed Landfall's `advice`.
 //!
 //! A failure prints its steps. `LANDFALL_LOG=debug` adds the agents' log.
 
 mod accidents;
+mod advice;
 mod commands;
 mod ending;
 mod ground;

@@ -28,10 +28,16 @@ impl Answer {
         matches!(self.code, Some(2..=4))
     }
 
+    /// The error as JSON; null if there is none.
+    pub fn failure(&self) -> Value {
+        let printed = self.stderr.lines().find_map(|line| serde_json::from_str::<Value>(line).ok());
+        printed.unwrap_or_default()["error"].clone()
+    }
+
     /// The error, in one line.
     pub fn error(&self) -> String {
-        let error = self.stderr.lines().find_map(|line| serde_json::from_str::<Value>(line).ok()).unwrap_or_default();
-        ["code", "message", "remedy"].map(|field| error["error"][field].as_str().unwrap_or_default()).join(" | ")
+        let error = self.failure();
+        ["code", "message", "remedy"].iter().filter_map(|field| error[field].as_str()).collect::<Vec<_>>().join(" | ")
     }
 }
 

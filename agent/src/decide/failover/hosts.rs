@@ -79,3 +79,49 @@ pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Opt
     let host = state.member_named(&definition.node)?.id;
     (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
 }
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Root, UnixMillis};
+    use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionId, PromotionState};
+
+    use super::*;
+    use crate::decide::keep::copies::tests::replica;
+
+    #[test]
+    fn a_vm_is_off_only_if_its_last_host_says_so_and_no_other_runs_it() {
+        let [last, other] = [1, 2].map(MemberId::from_number);
+        let runs = |runs_on: &[MemberId], off_on: &[MemberId]| {
+            Sighting { runs_on: runs_on.to_vec(), off_on: off_on.to_vec() }.runs(Some(last))
+        };
+        assert_eq!(runs(&[], &[last]), Some(false));
+        assert_eq!(runs(&[other], &[last]), Some(true));
+        assert_eq!(runs(&[], &[other]), None);
+    }
+
+    #[test]
+    fn a_failed_over_vm_is_never_stopped_because_a_record_is_missing() {
+        let (state, replica) = (State::default(), replica(&[1]));
+        let promotion = |state| Promotion {
+            id: PromotionId(1),
+            parent: None,
+            kind: FailoverKind::Unplanned,
+            point: PointName { sequence: 1, root: Root([0; 32]) },
+            holder: replica.holder,
+            order: None,
+            state,
+            started_at: UnixMillis(0),
+            loss: Default::default(),
+        };
+        let is_stopped = |promotion: Option<Promotion>, came| {
+            let vm = VmRecord { replica: Some(&replica), promotion: promotion.as_ref(), ..state.vm(replica.vm.id) };
+            is_given_up(&vm, MemberId::from_number(2), came)
+        };
+        let migrated = Arrival { was_started_here: false, may_be_forgotten: false };
+        assert!(!is_stopped(Some(promotion(PromotionState::Running)), migrated));
+        assert!(is_stopped(Some(promotion(PromotionState::Withdrawing)), migrated));
+        let started = Arrival { was_started_here: true, may_be_forgotten: false };
+        assert!(is_stopped(None, started));
+        assert!(!is_stopped(None, Arrival { may_be_forgotten: true, ..started }));
+    }
+}

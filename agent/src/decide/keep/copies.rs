@@ -183,7 +183,7 @@ impl Ledger {
 
 #[cfg(test)]
 #[path = "copies_tests.rs"]
-mod tests;
+pub(crate) mod tests;
 
 #[cfg(test)]
 pub(crate) use tests::sample;

@@ -15,7 +15,7 @@ fn set(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().map(|number| id(*number)).collect()
 }
 
-fn replica(in_sync: &[u64]) -> Replica {
+pub(crate) fn replica(in_sync: &[u64]) -> Replica {
     Replica {
         vm: VmSpec {
             id: VmId(uuid::Uuid::from_u128(7)),

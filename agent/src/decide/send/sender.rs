@@ -129,6 +129,18 @@ mod tests {
     }
 
     #[test]
+    fn a_definition_gives_way_to_the_node_that_runs_the_vm() {
+        let definition = |running| Some(Here { since: Time::default(), running, is_definition: true });
+        let step = |primary: Primary, me, running| next(&primary, id(me), definition(running), false, at(60_000));
+        assert_eq!(step(primary(Some(1), &[]), 2, false), None, "it is no rival");
+        assert_eq!(step(primary(Some(1), &[]), 2, true), Some(Step::Claim { down: false }));
+        assert_eq!(step(primary(Some(1), &[2]), 1, false), Some(Step::Release));
+        assert_eq!(step(primary(Some(1), &[2]), 1, true), None, "it runs twice");
+        assert_eq!(step(primary(None, &[2]), 1, false), None);
+        assert_eq!(step(primary(None, &[2]), 2, false), Some(Step::Claim { down: false }), "it has run there last");
+    }
+
+    #[test]
     fn a_dead_senders_vm_is_claimed_only_where_it_runs() {
         let dead = primary(Some(1), &[]);
         assert_eq!(next(&dead, id(2), here(true), true, at(0)), Some(Step::Claim { down: true }));

@@ -120,8 +120,9 @@ impl Ledger {
         let version = Version { site: place.site, runs_on: Some(place.host), is_owed_a_start: false, ..before };
         let is_late = |before: Option<Duration>| before.is_some_and(|time| vm.moments[head].since > time);
         let is_failover = |permit: &Permit| matches!(*permit, Permit::Failover { site, before } if site == place.site && !is_late(before));
-        if before.site != place.site && vm.permits.iter().any(is_failover) {
-            // Its own site has not given it up, and keeps that version.
+        let is_old_copy = index + 1 < vm.versions.len();
+        if (before.site != place.site || is_old_copy) && vm.permits.iter().any(is_failover) {
+            // It starts from a point that happens to have all of that version.
             return Ok(None);
         }
         vm.versions.remove(index);

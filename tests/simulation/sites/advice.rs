@@ -1,0 +1,118 @@
+//! A person who does what Landfall prints: the steps and findings of `status`, and the remedies of refusals.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::History;
+use super::world::{SITES, cap};
+
+/// How many commands the person tries before looking at `status` again.
+const TRIES: usize = 8;
+
+/// A command that Landfall suggests for a VM.
+#[derive(PartialEq)]
+pub struct Advice {
+    /// Where it is to be typed.
+    site: usize,
+    vm: usize,
+    command: String,
+    sentence: String,
+}
+
+/// Whether a command only shows something.
+fn only_shows(command: &str) -> bool {
+    command.split(' ').any(|word| ["status", "show", "list", "doctor", "tail", "--dry-run", "locate"].contains(&word))
+}
+
+impl History {
+    /// Types advice for a VM that is not protected, until a command is accepted. The site whose VM counts is asked first, and
+    /// advice that was `followed` before comes last.
+    pub(super) async fn follow_advice(&mut self, since: Duration, followed: &mut Vec<Advice>) {
+        let Some(vm) = self.vms().find(|vm| !self.is_protected(*vm, since)) else { return };
+        let (first, _) = self.hypervisors().ledger.counts_at(vm);
+        let mut all = Vec::new();
+        for site in [first].into_iter().chain(self.world.sites().filter(|site| *site != first)) {
+            all.extend(self.advice_of_status(site, vm).await);
+        }
+        all.sort_by_key(|advice| followed.iter().filter(|earlier| *earlier == advice).count());
+        let mut open = VecDeque::from(all);
+        for _ in 0..TRIES {
+            let Some(advice) = open.pop_front() else { return };
+            self.record(&format!("advised: {}", advice.sentence));
+            let outcome = self.obey(&advice).await;
+            let site = advice.site;
+            followed.push(advice);
+            let Err(remedy) = outcome else { return };
+            open.extend(self.advice_in(&remedy, site, vm));
+        }
+    }
+
+    async fn advice_of_status(&self, site: usize, vm: usize) -> Vec<Advice> {
+        let (name, status) = (self.name(vm), self.world.read(self.world.hosts_of(site)[0], "status").await);
+        let row = status["vms"].as_array().into_iter().flatten().find(|row| row["name"] == name);
+        let steps = [&status["site"]["next"], &row.unwrap_or(&Value::Null)["next"]].into_iter();
+        let steps = steps.filter(|next| next["need"] == "due" || next["action"] == "enable");
+        let findings = status["doctor"]["findings"].as_array().into_iter().flatten();
+        let findings = findings.filter(|finding| finding.to_string().contains(&name));
+        let sentences = steps.map(|next| &next["sentence"]).chain(findings.map(|finding| &finding["remedy"]));
+        // A sentence names its first choice first.
+        sentences.filter_map(|sentence| self.advice_in(sentence.as_str()?, site, vm).into_iter().next()).collect()
+    }
+
+    /// The commands in a `sentence` that `site` has printed. The words after a command may name another site.
+    fn advice_in(&self, sentence: &str, site: usize, vm: usize) -> Vec<Advice> {
+        let quoted = sentence.split('`').skip(1).step_by(2).chain(sentence.strip_prefix("try first: "));
+        let advice = |command: &str| {
+            let is_followed_by = |words: &str| sentence.contains(&format!("{command}` {words}"));
+            let there = self.peer(vm, site).filter(|_| is_followed_by("there"));
+            let is_named = |other: &usize| {
+                [cap(*other), SITES[*other].to_owned()].iter().any(|name| is_followed_by(&format!("at {name}")))
+            };
+            let site = there.or(self.world.sites().find(is_named)).unwrap_or(site);
+            Advice { site, vm, command: command.to_owned(), sentence: sentence.to_owned() }
+        };
+        quoted.filter(|command| !only_shows(command)).map(advice).collect()
+    }
+
+    /// The error is the remedy of a refusal.
+    async fn obey(&mut self, advice: &Advice) -> Result<(), String> {
+        let Some(command) = advice.command.strip_prefix("landfall ") else { return self.obey_virsh(advice) };
+        let host = self.world.hosts_of(advice.site)[0];
+        let peer = cap(self.peer(advice.vm, advice.site).or(self.one_of(self.world.peers_of(advice.site))).unwrap());
+        let fill = |word| match word {
+            "VM" => self.name(advice.vm),
+            "SITE" | "CAP" => peer.clone(),
+            word => word.to_owned(),
+        };
+        let mut line = command.split(' ').map(fill).collect::<Vec<_>>().join(" ");
+        loop {
+            let answer = self.type_at(host, &line, false).await;
+            let remedy = answer.failure()["remedy"].as_str().unwrap_or_default().to_owned();
+            // The person answers the question, and names a site if asked to.
+            let is_asked_for = |option: &&str| answer.is_refused() && remedy.contains(option) && !line.contains(option);
+            match ["--yes", "--peer", "--to"].into_iter().find(is_asked_for).filter(|_| !remedy.contains('`')) {
+                Some("--yes") => line += " --yes",
+                Some(option) => line += &format!(" {option} {peer}"),
+                None if answer.is_refused() => return Err(remedy),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
+    fn obey_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
+        let (id, hosts) = (self.id(*vm), self.world.hosts_of(*site));
+        let named = hosts.iter().find(|host| sentence.contains(&format!(" {}", self.world.nodes[**host].name)));
+        let host = *named
+            .or(hosts.iter().find(|host| self.hypervisors().hosts[**host].domains.contains_key(&id)))
+            .ok_or("")?;
+        self.record(&format!("{}$ {command}", self.world.nodes[host].name));
+        match command.split(' ').nth(1) {
+            Some("start") => self.hypervisors().start(host, id),
+            Some("undefine") => self.hypervisors().undefine(host, id),
+            _ => Err(String::new()),
+        }
+    }
+}
