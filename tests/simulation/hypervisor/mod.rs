@@ -86,6 +86,11 @@ impl Host {
         path.exists() && (self.shares_storage || path.starts_with(&self.root))
     }
 
+    /// As if libvirt no longer ran the hook.
+    pub fn lose_bars(&mut self) {
+        self.locked.clear();
+    }
+
     pub fn runs(&self, vm: VmId) -> bool {
         self.domains.get(&vm).is_some_and(|domain| domain.is_running)
     }

@@ -12,6 +12,7 @@ mod commands;
 mod ending;
 mod ground;
 mod people;
+mod stories;
 mod terminal;
 mod watching;
 mod world;
@@ -57,8 +58,9 @@ struct History {
 }
 
 impl History {
-    fn new(seed: u64) -> Self {
-        let random = SeededRandom::named(seed, "history");
+    /// Sites of a shape that the seed decides.
+    fn drawn(seed: u64) -> Self {
+        let random = SeededRandom::named(seed, "sites");
         let below = |bound: u8| usize::from(random.bytes::<1>()[0] % bound);
         let shape = |most| SiteShape { hosts: [1, 2, 3, 3][below(most)], shares_storage: below(4) > 0 };
         let (mut shapes, mut pairs) = (vec![shape(4), shape(3)], vec![[0, 1]]);
@@ -66,7 +68,12 @@ impl History {
             shapes.push(shape(2));
             pairs.extend([[1, 2], [0, 2]].into_iter().take(1 + below(2)));
         }
-        let world = World::new(seed, &shapes, pairs);
+        Self::new(seed, &shapes, pairs)
+    }
+
+    fn new(seed: u64, shapes: &[SiteShape], pairs: Vec<[usize; 2]>) -> Self {
+        let random = SeededRandom::named(seed, "history");
+        let world = World::new(seed, shapes, pairs);
         world.hypervisors.lock().ledger.tolerance = DATING;
         world.hypervisors.lock().record(&format!("{shapes:?}, paired as {:?}", world.pairs));
         let (watch, vms, failovers_typed_at, disabled) = Default::default();
@@ -199,21 +206,17 @@ impl History {
     }
 }
 
-/// Returns the steps and the digest of all datagrams.
-async fn history(seed: u64) -> String {
+/// Sets the sites up, and lets `story` happen to them. Returns the steps and the digest of all datagrams.
+async fn live(mut history: History, story: impl AsyncFnOnce(&mut History)) -> String {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         HAS_PANICKED.store(true, Ordering::Relaxed);
         usual(panic);
     }));
     crate::log::begin();
-    let mut history = History::new(seed);
     let lived = async {
         history.set_up().await;
-        for _ in 0..STEPS {
-            history.step().await;
-        }
-        history.end().await;
+        story(&mut history).await;
         history.watch();
     };
     if let Err(panic) = std::panic::AssertUnwindSafe(Box::pin(lived)).catch_unwind().await {
@@ -221,9 +224,17 @@ async fn history(seed: u64) -> String {
         std::panic::resume_unwind(panic);
     }
     history.record(&format!("the end, after {} arrivals: {}", history.arrivals, history.world.net.digest()));
-    let steps = history.hypervisors().steps.join("\n");
-    println!("{steps}");
-    steps
+    history.hypervisors().steps.join("\n")
+}
+
+async fn history(seed: u64) -> String {
+    live(History::drawn(seed), async |history| {
+        for _ in 0..STEPS {
+            history.step().await;
+        }
+        history.end().await;
+    })
+    .await
 }
 
 #[test]

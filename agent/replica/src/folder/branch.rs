@@ -126,7 +126,7 @@ pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
 }
 
 /// The folders that are kept for the branches of the replica in `folder`, whose place a copy has taken.
-fn kept_beside(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn kept_beside(folder: &Path) -> Vec<PathBuf> {
     let Some(own) = folder.file_name().and_then(|name| name.to_str()) else { return Vec::new() };
     let beside = durable::folder_of(folder);
     let kept = |name: &String| name.strip_prefix(own).is_some_and(|rest| rest.starts_with(KEPT));

@@ -33,6 +33,7 @@ use super::check::Checked;
 use super::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
 use super::leftover;
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry};
+use super::old_images;
 use super::pins::FolderLock;
 use super::proofs::{Damage, Proofs};
 use super::trail::copying::{CopiedLogs, is_records};
@@ -288,12 +289,15 @@ impl Import {
         }
         let _lock = FolderLock::take(&Layout::new(to))?;
         refuse_named(to)?;
+        old_images::carry_over(to, from)?;
         if !branches_in(to).is_empty() {
             // Nobody removes them but an operator, and they need the files beside them. Whoever takes a copy is in no
             // in-sync set: that nothing is in its place for a moment costs another copy at worst.
-            durable::rename(to, &kept_name(to))?;
+            let kept = kept_name(to);
+            durable::rename(to, &kept)?;
             durable::rename(from, to)?;
-            return durable::sync_folder(parent);
+            durable::sync_folder(parent)?;
+            return old_images::forget_in(&kept);
         }
         durable::step("exchange")
             .and_then(|()| renameat_with(CWD, from, CWD, to, RenameFlags::EXCHANGE).map_err(Into::into))

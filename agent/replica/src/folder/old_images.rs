@@ -24,7 +24,7 @@ use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
 use crate::image::qemu::{self, Writable};
 use crate::image::unchanged::{Volumes, uncache};
-use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, links};
+use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links};
 
 const RECORD: &str = "old-images";
 
@@ -69,6 +69,18 @@ pub struct Writing<'a> {
     pub uses: &'a Uses,
     /// The volumes that have been held since an earlier writing.
     pub volumes: &'a mut Volumes,
+}
+
+/// Carries the record from a replica's folder into the `copy` that is about to take its place. Without a branch that has
+/// what the images hold, the record goes with the folder: the images are then never overwritten.
+pub(super) fn carry_over(folder: &Path, copy: &Path) -> Result<(), Refusal> {
+    let Some(old) = OldImages::read(folder).filter(|old| old.is_held) else { return Ok(()) };
+    OldImages { file: copy.join(RECORD), ..old }.save()
+}
+
+/// Removes the record from a folder that is kept only for its branches.
+pub(super) fn forget_in(kept: &Path) -> Result<(), Refusal> {
+    durable::remove(&kept.join(RECORD))
 }
 
 /// `uses` with the images in the folders of `images`, and with the loop devices.
@@ -239,8 +251,10 @@ impl OldImages {
             to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
         refuse_unfit(&self.images(), &disks, writing.uses, writing.volumes)?;
         if let Some(point) = self.unverified.filter(|_| self.is_held) {
-            let held = writing.earlier.iter().find(|held| held.entry().sequence == point.sequence);
-            held.map_or(Ok(()), |held| held.verify(&mut |_| progress(0)))?;
+            match writing.earlier.iter().find(|held| held.entry().root == point.root) {
+                Some(held) => held.verify(&mut |_| progress(0))?,
+                None => self.verify_kept_branch(progress)?,
+            }
             self.unverified = None;
         }
         let due = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
@@ -330,6 +344,26 @@ impl OldImages {
         for range in ranges {
             if !differing(&written, range, &leaves, progress)?.is_empty() {
                 return Err(unusable(&image, "does not give back what was written into it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the branch back in the folder where it has stayed when a copy took the replica's place. If it is in none, it
+    /// was discarded or has expired.
+    fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
+        let kept = branch::kept_beside(durable::folder_of(&self.file));
+        let mut branches = kept.iter().flat_map(|folder| branch::described_in(folder));
+        let Some(held) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };
+        let disks = held.disks(&[])?;
+        for OldImage { image, holds, .. } in self.images.iter().filter(|old| old.new_because.is_none()) {
+            let Some((_, root)) = holds else { continue };
+            let found = match disks.iter().find(|disk| disk.target == image.target) {
+                Some(disk) => read_back::root(&Source::open(disk)?, &mut |_, _| progress(0))?,
+                None => None,
+            };
+            if found != Some(root.0) {
+                return Err(unusable(image, &format!("holds what branch {} does not give back", self.left_by)));
             }
         }
         Ok(())

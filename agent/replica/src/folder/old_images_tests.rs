@@ -2,6 +2,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use super::super::Manifest;
+use super::super::import::Import;
 use super::super::test_primary::{Primary, VM};
 use super::*;
 use crate::image::ImageFormat;
@@ -88,6 +90,20 @@ impl Home {
         outcome.unwrap_err()
     }
 
+    /// Another node has held the replica for a while, and this one gets a copy of that.
+    fn take_copy(&mut self) {
+        let (own, other) = (self.store.folder().to_owned(), self.folder.path().join("other"));
+        self.store = ReplicaStore::open(&other, VM).unwrap();
+        self.write_elsewhere();
+        let mut source = self.store.copy_source(true).unwrap();
+        let mut import = Import::begin(&own, VM, source.listing().clone()).unwrap();
+        while let Some(step) = import.next_step() {
+            import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+        }
+        import.finish().unwrap();
+        self.store = ReplicaStore::open(&own, VM).unwrap();
+    }
+
     fn scribble(&self) {
         let file = fs::File::options().write(true).open(&self.image.path).unwrap();
         file.write_all_at(b"somebody's", 4096).unwrap();
@@ -121,6 +137,26 @@ fn an_image_is_written_again_after_a_crash_and_never_if_it_has_changed() {
         fs::File::open(&home.image.path).unwrap().set_modified(modified).unwrap();
     }
     assert!(home.refused().message.contains("was changed"));
+}
+
+#[test]
+fn an_image_is_written_after_a_copy_has_replaced_the_replica_unless_its_branch_is_damaged() {
+    for is_damaged in [false, true] {
+        let Some(mut home) = Home::new() else { return };
+        home.leave();
+        home.take_copy();
+        if is_damaged {
+            let kept = branch::kept_beside(home.store.folder()).remove(0);
+            let base = kept.join(&Manifest::load(&kept.join("manifest")).unwrap().unwrap().points[0].disks[0].file);
+            let file = fs::File::options().write(true).open(base).unwrap();
+            file.write_all_at(b"rot", file.metadata().unwrap().len() - 4096).unwrap();
+            assert!(home.refused().message.contains("does not give back"));
+        } else {
+            let wanted = home.write_elsewhere();
+            home.update().unwrap();
+            assert!(home.content() == wanted);
+        }
+    }
 }
 
 #[test]
