@@ -52,6 +52,10 @@ fn refused(code: &str, message: impl Into<String>) -> Refusal {
     Refusal::new(Class::Refused, code, message)
 }
 
+fn failed(code: &str, message: impl Into<String>) -> Refusal {
+    Refusal::new(Class::Failed, code, message)
+}
+
 impl Host {
     fn domain(&mut self, vm: VmId) -> Result<&mut Domain, Refusal> {
         self.domains.get_mut(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
@@ -138,7 +142,7 @@ impl Service {
         let mut copies = Vec::new();
         for image in images.iter_mut().filter(|_| domain.is_running || writer.is_some()) {
             let copy = host.vm_path().join(format!("instant-{number}-{}", image.target));
-            images::copy(&image.path, &copy, now).map_err(|why| Refusal::new(Class::Failed, "io_error", why))?;
+            images::copy(&image.path, &copy, now).map_err(|why| failed("io_error", why))?;
             if writer.is_some() && image.target.as_str() != MACHINE_DISK {
                 images::write(&copy, 0, images::FOREIGN, now);
             }
@@ -204,7 +208,7 @@ impl VmService for Service {
                 Err(refused("vm_exists", "the VM is a primary on this node"))
             }
             Some(found) if (found.role, &found.run_folder) == (domain.role, &domain.run_folder) => Ok(()),
-            Some(found) if found.is_running => Err(refused("vm_running", "the VM runs")),
+            Some(found) if found.is_running => Err(refused("vm_runs", "the VM runs")),
             _ => {
                 all.hosts[self.host].domains.insert(vm.id, domain);
                 Ok(())
@@ -231,7 +235,7 @@ impl VmService for Service {
             Domain { role: VmRole::Replica, .. } => Err(refused("vm_is_replica", "the VM is a replica on this node")),
             Domain { is_running: true, .. } => Ok(()),
             _ if is_locked => Err(refused("vm_locked", "the VM is locked on this node")),
-            _ => all.start(self.host, vm).map_err(|why| Refusal::new(Class::Failed, "libvirt_refused", why)),
+            _ => all.start(self.host, vm).map_err(|why| failed("libvirt", why)),
         }
     }
 
@@ -269,7 +273,7 @@ impl VmService for Service {
             // The service goes on with that if its agent dies.
             let started = self.reach()?.start(self.host, vm);
             started.or_else(|why| {
-                if self.reach()?.hosts[self.host].runs(vm) { Ok(()) } else { Err(refused("libvirt_refused", why)) }
+                if self.reach()?.hosts[self.host].runs(vm) { Ok(()) } else { Err(failed("libvirt", why)) }
             })?;
         }
         Ok(())
@@ -295,7 +299,7 @@ impl VmService for Service {
                 return Ok(());
             };
             if domain.is_running {
-                return Err(refused("vm_running", "the VM runs"));
+                return Err(refused("vm_runs", "the VM runs"));
             }
             let file = retired::definition_file(&host.vm_path(), vm, id);
             fs::create_dir_all(folder_of(&file)).and_then(|()| fs::write(&file, domain.definition.xml())).unwrap();
