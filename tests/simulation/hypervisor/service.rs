@@ -15,7 +15,7 @@ use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, FileUse, User};
 use landfall_replica::image::durable::{folder_of, free_bytes};
-use landfall_vm::instant::{Abilities, Note};
+use landfall_vm::instant::{Abilities, Asked, Instant, Note};
 use landfall_vm::launching::{self, MACHINE_DISK};
 use landfall_vm::retired;
 use landfall_vm::service::{
@@ -31,6 +31,8 @@ use super::{Definition, Domain, Host, Hypervisors, Shared, images};
 const CALL: Duration = Duration::from_millis(30);
 /// How long QEMU takes to start.
 const START: Duration = Duration::from_millis(600);
+/// How long an instant waits for the VM's previous one.
+const TURN_PATIENCE: Duration = Duration::from_secs(15);
 
 /// An instant that is held.
 #[derive(Debug)]
@@ -123,6 +125,21 @@ impl Service {
         work(&mut self.reach()?.hosts[self.host])
     }
 
+    /// Waits until nobody else reads `vm`.
+    async fn await_turn(&self, vm: VmId) -> Result<(), Refusal> {
+        let deadline = self.reach()?.now() + TURN_PATIENCE;
+        loop {
+            sleep(CALL).await;
+            let now = self.reach()?.now();
+            if !self.with(|host| Ok(host.instants.values().any(|held| held.vm == vm && held.until > now)))? {
+                return Ok(());
+            }
+            if now >= deadline {
+                return Err(failed("vm_frozen", "the VM is being read"));
+            }
+        }
+    }
+
     /// Begins an instant. The disks of a VM that is off here are torn if another host runs it: a volume has no lock. Only
     /// QEMU's lock on an image protects a VM whose host cannot be asked.
     fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
@@ -134,8 +151,8 @@ impl Service {
             return Err(Refusal::new(Class::Failed, "vm_busy", "another QEMU has locked its image"));
         }
         let host = &mut all.hosts[self.host];
-        if host.instants.values().any(|held| held.vm == vm && held.until > now) {
-            return Err(refused("vm_frozen", "the VM is being read"));
+        if domain.role == VmRole::Replica {
+            return Err(refused("vm_is_replica", "the VM is a replica on this node"));
         }
         let VmReport { mut images, run, fault, .. } = host.report(&domain);
         fault.map_or(Ok(()), Err)?;
@@ -310,8 +327,16 @@ impl VmService for Service {
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
-        sleep(CALL).await;
+        self.await_turn(vm).await?;
+        if self.with(|host| Ok(host.runs(vm)))? {
+            return Err(refused("vm_runs", "the VM runs: its images cannot be read as files"));
+        }
         self.hold(vm, hold)
+    }
+
+    async fn instant(&self, vm: VmId, hold: Duration, _: &Asked) -> Result<Instant, Refusal> {
+        self.await_turn(vm).await?;
+        self.hold(vm, hold).map(Instant::from)
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {
