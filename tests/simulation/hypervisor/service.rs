@@ -2,13 +2,15 @@
 //!
 //! It does not track writes, and has no volumes, networks or guest agents.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::MutexGuard;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use landfall_kit::ledger::Stopper;
+use landfall_kit::sim::WALL_START;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
@@ -83,13 +85,28 @@ impl Host {
         VmReport { vm, role: *role, state, run: *run, stopped_only: false, images, fault }
     }
 
+    /// The newest definition with which each VM was set aside, unless it is this host's own again.
+    fn set_aside(&self) -> Vec<Definition> {
+        let any = retired::definition_file(&self.vm_path(), VmId(uuid::Uuid::nil()), PromotionId(0));
+        let files = fs::read_dir(folder_of(&any)).into_iter().flatten().flatten();
+        let mut files: Vec<PathBuf> = files.map(|file| file.path()).collect();
+        files.sort_by_cached_key(|file| file.metadata().unwrap().modified().unwrap());
+        let definitions = files.iter().map(|file| Definition::from_xml(&fs::read_to_string(file).unwrap()).unwrap());
+        let mut newest: BTreeMap<VmId, Definition> = definitions.map(|one| (one.id, one)).collect();
+        newest.retain(|vm, _| self.domains.get(vm).is_none_or(|domain| domain.role != VmRole::Primary));
+        newest.into_values().collect()
+    }
+
     fn uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let mut uses = Vec::new();
-        for Domain { definition, .. } in self.domains.values().filter(|domain| domain.role != VmRole::Replica) {
+        let mut add = |definition: &Definition, by: fn(VmId, String) -> User| {
             for path in definition.disks.values().filter(|path| self.sees(path)) {
-                uses.extend(FileUse::of_image(path, &User::Vm(definition.id, definition.name.clone()))?);
+                uses.extend(FileUse::of_image(path, &by(definition.id, definition.name.clone()))?);
             }
-        }
+            Ok::<(), Refusal>(())
+        };
+        self.domains.values().try_for_each(|domain| add(&domain.definition, User::Vm))?;
+        self.set_aside().iter().try_for_each(|definition| add(definition, User::SetAside))?;
         Ok(uses)
     }
 
@@ -311,6 +328,7 @@ impl VmService for Service {
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         sleep(CALL).await;
+        let date = UNIX_EPOCH + Duration::from_millis(WALL_START.0) + self.reach()?.now();
         self.with(|host| {
             let Some(domain) = host.domains.get(&vm).filter(|domain| domain.role == VmRole::Primary) else {
                 return Ok(());
@@ -320,6 +338,7 @@ impl VmService for Service {
             }
             let file = retired::definition_file(&host.vm_path(), vm, id);
             fs::create_dir_all(folder_of(&file)).and_then(|()| fs::write(&file, domain.definition.xml())).unwrap();
+            File::open(&file).unwrap().set_modified(date).unwrap();
             host.stopped_for_lock.remove(&vm);
             host.domains.remove(&vm);
             Ok(())
@@ -374,7 +393,7 @@ impl VmService for Service {
             return Err(refused("not_retired", "this node does not have the definition with which the VM left"));
         }
         self.with(|host| {
-            let is_other = |by: &User| !matches!(by, User::Vm(id, _) if *id == vm);
+            let is_other = |by: &User| matches!(by, User::Vm(id, _) if *id != vm);
             images.iter().try_for_each(|image| evidence::refuse_used(&image.path, &host.uses(), is_other))?;
             host.reserved.insert(vm, images.iter().map(|image| image.path.clone()).collect());
             host.reserved.retain(|_, paths| !paths.is_empty());
