@@ -157,16 +157,12 @@ impl Service {
         }
     }
 
-    /// Begins an instant. The disks of a VM that is off here are torn if another host runs it: a volume has no lock. Only
-    /// QEMU's lock on an image protects a VM whose host cannot be asked.
+    /// Begins an instant. The disks of a VM that is off here are torn if another host runs it: they are read without a lock.
     fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         let mut all = self.reach()?;
         let (number, now) = (all.next_number(), all.now());
         let domain = all.hosts[self.host].domain(vm)?.clone();
         let writer = all.user_of(&domain.definition).filter(|_| !domain.is_running);
-        if writer.is_some_and(|writer| !all.has_answered(writer) || !all.has_answered(self.host)) {
-            return Err(Refusal::new(Class::Failed, "vm_busy", "another QEMU has locked its image"));
-        }
         let host = &mut all.hosts[self.host];
         if domain.role == VmRole::Replica {
             return Err(refused("vm_is_replica", "the VM is a replica on this node"));
