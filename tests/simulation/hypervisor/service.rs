@@ -69,16 +69,17 @@ impl Host {
         let Domain { definition, role, run, .. } = domain;
         let disks = definition.disks.iter().filter(|_| *role != VmRole::Replica);
         let mut images: Vec<Image> = disks.map(|(target, path)| images::image(target, path.clone())).collect();
-        let missing = images.iter().find(|image| !self.sees(&image.path));
-        let fault = missing
-            .map(|image| Refusal::new(Class::Failed, "missing_file", format!("{} is missing", image.path.display())));
-        let mut launch = Launch::default();
-        if matches!(role, VmRole::Primary | VmRole::FailedOver) {
+        let has_machine_disk = matches!(role, VmRole::Primary | VmRole::FailedOver);
+        if has_machine_disk {
             images.insert(0, definition.machine_disk(&self.vm_path()));
-            launch =
-                launching::launch(images.iter().map(|image| (image.target.clone(), image.path.display().to_string())));
         }
-        let disks = images.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes }).collect();
+        let bytes = |image: &Image| if self.sees(&image.path) { image.bytes } else { 0 };
+        let disks = images.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: bytes(image) }).collect();
+        let missing: Vec<Image> = images.extract_if(.., |image| !self.sees(&image.path)).collect();
+        let fault =
+            missing.first().map(|image| refused("image_unusable", format!("{} is missing", image.path.display())));
+        let paths = images.iter().map(|image| (image.target.clone(), image.path.display().to_string()));
+        let launch = if has_machine_disk { launching::launch(paths) } else { Launch::default() };
         let vm =
             VmSpec { id: definition.id, name: definition.name.parse().unwrap(), disks, adapters: Vec::new(), launch };
         let state = if domain.is_running { VmState::Running } else { VmState::Stopped };
@@ -168,7 +169,9 @@ impl Service {
             return Err(refused("vm_is_replica", "the VM is a replica on this node"));
         }
         let VmReport { mut images, run, fault, .. } = host.report(&domain);
-        fault.map_or(Ok(()), Err)?;
+        // A disk that cannot be read may be one that is not replicated.
+        let has_none = images.iter().all(|image| image.target.as_str() == MACHINE_DISK);
+        fault.filter(|_| has_none).map_or(Ok(()), Err)?;
         let mut copies = Vec::new();
         for image in images.iter_mut().filter(|_| domain.is_running || writer.is_some()) {
             let copy = host.vm_path().join(format!("instant-{number}-{}", image.target));
