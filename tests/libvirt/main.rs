@@ -9,6 +9,8 @@
 mod application;
 mod backups;
 mod clustering;
+#[path = "../contract/mod.rs"]
+mod contract;
 mod debian;
 mod definition;
 mod demo;
@@ -32,6 +34,7 @@ mod operators;
 mod oracle;
 mod pacemaker;
 mod raw_disks;
+mod real_service;
 mod replicas;
 mod replicating;
 mod restoring;

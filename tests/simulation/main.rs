@@ -25,6 +25,8 @@
 mod audit;
 mod calls;
 mod certificates;
+#[path = "../contract/mod.rs"]
+mod contract;
 mod cuts;
 mod deaths;
 mod disk;
@@ -44,6 +46,7 @@ mod removals;
 mod rollback;
 mod running;
 mod seeds;
+mod simulated_service;
 mod sites;
 mod stops;
 mod storm;

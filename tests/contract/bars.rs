@@ -1,0 +1,82 @@
+//! What keeps a VM from starting on a host: a lock, or a reservation of its images.
+
+use landfall_replica::evidence::IN_USE;
+use landfall_vm::service::{Terms, VmRole, VmState};
+use landfall_vm::site::Reservation;
+
+use super::{FIRST, Hosts, OldDefinition, SECOND, Vm, defined, is_refused, is_reported, noticed};
+
+pub async fn a_lock_bars_every_start(hosts: &dyn Hosts) {
+    let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
+    let vm = defined(hosts, FIRST, "barred").await;
+    first.lock(vm.id, true).await.unwrap();
+    assert_eq!(first.bars().await.unwrap().locked, [vm.id]);
+    assert_eq!(second.bars().await.unwrap().locked, []);
+    is_refused(first.start(vm.id).await, "vm_locked");
+    assert!(hosts.start(FIRST, &vm).is_err());
+
+    // It was off before the lock, so it stays off.
+    first.shut_down(vm.id).await.unwrap();
+    first.lock(vm.id, false).await.unwrap();
+    assert_eq!(first.bars().await.unwrap().locked, []);
+    is_reported(first, vm.id, VmRole::Primary, VmState::Stopped).await;
+    first.start(vm.id).await.unwrap();
+    is_reported(first, vm.id, VmRole::Primary, VmState::Running).await;
+
+    // The second host has no definition of it.
+    second.lock(vm.id, true).await.unwrap();
+    assert!(hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Goes).is_err());
+    is_reported(first, vm.id, VmRole::Primary, VmState::Running).await;
+    second.lock(vm.id, false).await.unwrap();
+
+    // A lock does not keep a VM from leaving.
+    first.lock(vm.id, true).await.unwrap();
+    hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Goes).unwrap();
+    first.lock(vm.id, false).await.unwrap();
+    hosts.destroy(SECOND, &vm);
+}
+
+/// `vm` runs on the first host.
+pub async fn a_lock_stops_nothing(hosts: &dyn Hosts, vm: &Vm) {
+    let service = hosts.service(FIRST);
+    let before = noticed(service, vm, VmState::Running).await;
+    service.lock(vm.id, true).await.unwrap();
+    hosts.write(FIRST, vm);
+    assert_eq!(is_reported(service, vm.id, VmRole::Primary, VmState::Running).await.run, before.run);
+
+    service.shut_down(vm.id).await.unwrap();
+    is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+    service.lock(vm.id, false).await.unwrap();
+    assert_ne!(is_reported(service, vm.id, VmRole::Primary, VmState::Running).await.run, before.run);
+
+    // What an admin has switched off stays off.
+    service.lock(vm.id, true).await.unwrap();
+    hosts.destroy(FIRST, vm);
+    noticed(service, vm, VmState::Stopped).await;
+    service.lock(vm.id, false).await.unwrap();
+    is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+}
+
+pub async fn reserved_images_bar_a_start(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = defined(hosts, FIRST, "reserved").await;
+    let other = defined(hosts, FIRST, "neighbour").await;
+    let mut images = noticed(service, &vm, VmState::Stopped).await.images;
+    images.retain(|image| image.path == vm.image);
+    let mut reservation = Reservation { images, terms: Terms::default() };
+    is_refused(service.reserve_images(vm.id, &reservation).await, "not_retired");
+    reservation.terms.in_place = true;
+    is_refused(service.reserve_images(other.id, &reservation).await, IN_USE);
+    assert_eq!(service.bars().await.unwrap().reserved, []);
+
+    service.reserve_images(vm.id, &reservation).await.unwrap();
+    assert_eq!(service.bars().await.unwrap().reserved, [vm.id]);
+    assert!(hosts.start(FIRST, &vm).is_err());
+    is_refused(service.start(vm.id).await, "libvirt");
+
+    reservation.images.clear();
+    service.reserve_images(vm.id, &reservation).await.unwrap();
+    assert_eq!(service.bars().await.unwrap().reserved, []);
+    hosts.start(FIRST, &vm).unwrap();
+    hosts.destroy(FIRST, &vm);
+}

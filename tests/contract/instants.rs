@@ -1,0 +1,96 @@
+//! Instants: what they read, and when they have held.
+
+use std::fs;
+use std::time::Duration;
+
+use landfall_proto::message::control::Consistency;
+use landfall_replica::image::nbd::Export;
+use landfall_replica::image::{Readable, Source};
+use landfall_vm::instant::{Asked, Instant};
+use landfall_vm::launching::MACHINE_DISK;
+use landfall_vm::service::{FreezeMethod, VmService, VmState};
+
+use super::{FIRST, Hosts, Vm, defined, is_refused, noticed, running};
+
+/// Longer than any clause takes.
+pub const HOLD: Duration = Duration::from_secs(600);
+
+pub async fn begin(service: &dyn VmService, vm: &Vm) -> Instant {
+    service.instant(vm.id, HOLD, &Asked::default()).await.unwrap()
+}
+
+/// Ends an instant, and says whether it has held.
+pub async fn held(service: &dyn VmService, instant: &Instant) -> bool {
+    service.thaw(instant.id()).await.unwrap().held
+}
+
+/// All bytes of a disk, read as the agent of `host` does.
+pub fn read(hosts: &dyn Hosts, host: usize, instant: &Instant, target: &str) -> Vec<u8> {
+    let image = instant.frozen.images.iter().find(|image| image.target.as_str() == target).unwrap();
+    let source = match instant.views.iter().find(|view| view.target == image.target) {
+        Some(view) => {
+            let export = Export { socket: hosts.reach(host, &view.socket), name: view.export.clone(), changed: None };
+            Source::view(&export, image.bytes)
+        }
+        None => Source::open(image),
+    };
+    let mut bytes = vec![0; image.bytes as usize];
+    source.unwrap().read_at(0, &mut bytes).unwrap();
+    bytes
+}
+
+pub async fn an_instant_of_a_running_vm_holds_until_it_stops(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = running(hosts, FIRST, "read").await;
+    is_refused(service.freeze(vm.id, HOLD).await, "vm_runs");
+
+    let before = fs::read(&vm.image).unwrap();
+    let instant = begin(service, &vm).await;
+    assert_eq!(instant.frozen.method, FreezeMethod::Cloned);
+    assert_eq!(instant.frozen.consistency, Consistency::Crash);
+    assert_eq!(instant.frozen.run, noticed(service, &vm, VmState::Running).await.run);
+    assert!(instant.frozen.images.iter().map(|image| image.target.as_str()).eq([MACHINE_DISK, "vda"]));
+    hosts.write(FIRST, &vm);
+    let after = fs::read(&vm.image).unwrap();
+    assert!(after != before, "the guest has not written");
+    assert!(read(hosts, FIRST, &instant, "vda") == before, "the instant shows a later write");
+    assert!(held(service, &instant).await);
+    assert!(!held(service, &instant).await, "it has ended");
+
+    let instant = begin(service, &vm).await;
+    assert!(read(hosts, FIRST, &instant, "vda") == after, "the instant lacks an earlier write");
+    assert!(held(service, &instant).await);
+
+    let instant = begin(service, &vm).await;
+    hosts.destroy(FIRST, &vm);
+    assert!(!held(service, &instant).await);
+}
+
+pub async fn an_instant_of_a_vm_that_is_off_holds_until_it_starts(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = defined(hosts, FIRST, "off").await;
+    let instant = begin(service, &vm).await;
+    assert_eq!(instant.frozen.method, FreezeMethod::Off);
+    assert_eq!(instant.frozen.consistency, Consistency::Off);
+    assert_eq!(instant.frozen.run, noticed(service, &vm, VmState::Stopped).await.run);
+    assert!(read(hosts, FIRST, &instant, "vda") == fs::read(&vm.image).unwrap(), "the instant is not the image");
+    assert!(held(service, &instant).await);
+
+    // It keeps nobody from starting the VM, and it is over although the VM is off again.
+    let instant = begin(service, &vm).await;
+    hosts.start(FIRST, &vm).unwrap();
+    noticed(service, &vm, VmState::Running).await;
+    hosts.destroy(FIRST, &vm);
+    noticed(service, &vm, VmState::Stopped).await;
+    assert!(!held(service, &instant).await);
+}
+
+/// The first one is never ended, as when its agent has died.
+pub async fn one_reader_waits_for_the_other(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = defined(hosts, FIRST, "twice").await;
+    let first = service.instant(vm.id, Duration::from_secs(1), &Asked::default()).await.unwrap();
+    let second = begin(service, &vm).await;
+    assert!(!held(service, &first).await, "its time was up before the second one began");
+    assert!(held(service, &second).await);
+}

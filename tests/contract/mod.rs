@@ -1,0 +1,137 @@
+//! What the agent relies on in a VM service that defines VMs. `tests/libvirt` holds the real service against it, and
+//! `tests/simulation` the simulated one, so the two cannot drift apart. If they differ, libvirt is right.
+//!
+//! Each clause has VMs of its own, and leaves them off.
+
+mod bars;
+mod failovers;
+mod instants;
+mod reports;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_vm::service::{VmReport, VmRole, VmService, VmState};
+use tokio::time::{Instant, sleep};
+
+/// The two hosts. They see the same files.
+pub const FIRST: usize = 0;
+pub const SECOND: usize = 1;
+
+/// How long a service may take to report what an admin has done, on a busy machine.
+const NOTICED_WITHIN: Duration = Duration::from_secs(60);
+
+/// A VM with the one disk `vda`. Its guest obeys the power button, and writes only when it is told to.
+pub struct Vm {
+    pub id: VmId,
+    /// The raw image that it was defined with.
+    pub image: PathBuf,
+}
+
+/// What a migration does with the definition on the host that the VM leaves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OldDefinition {
+    Stays,
+    Goes,
+}
+
+/// Two hosts, and what an admin does there with `virsh`. An error is a refusal of libvirt.
+pub trait Hosts {
+    fn service(&self, host: usize) -> &dyn VmService;
+    /// The folder of that service's own files.
+    fn vm_path(&self, host: usize) -> PathBuf;
+    /// A new folder that both hosts see.
+    fn folder(&self, name: &str) -> PathBuf;
+    /// The path by which this process reaches a socket of `host`.
+    fn reach(&self, host: usize, socket: &Path) -> PathBuf;
+    fn define(&self, host: usize, name: &str) -> Vm;
+    fn start(&self, host: usize, vm: &Vm) -> Result<(), String>;
+    fn destroy(&self, host: usize, vm: &Vm);
+    fn managed_save(&self, host: usize, vm: &Vm);
+    fn migrate(&self, from: usize, to: usize, vm: &Vm, old: OldDefinition) -> Result<(), String>;
+    /// Has the guest write a block to the image that it was defined with.
+    fn write(&self, host: usize, vm: &Vm);
+}
+
+/// Runs every clause.
+pub async fn check(hosts: &dyn Hosts) {
+    // Begun first: a guest that still boots misses the power button, and is asked again only 10 s later.
+    let booted = running(hosts, FIRST, "locked").await;
+    reports::abilities_are_declared(hosts).await;
+    reports::a_report_follows_its_vm(hosts).await;
+    reports::a_migration_may_leave_a_definition(hosts).await;
+    reports::a_saved_vm_is_an_obstacle(hosts).await;
+    bars::a_lock_bars_every_start(hosts).await;
+    bars::a_lock_stops_nothing(hosts, &booted).await;
+    bars::reserved_images_bar_a_start(hosts).await;
+    instants::an_instant_of_a_running_vm_holds_until_it_stops(hosts).await;
+    instants::an_instant_of_a_vm_that_is_off_holds_until_it_starts(hosts).await;
+    instants::one_reader_waits_for_the_other(hosts).await;
+    failovers::a_replica_only_waits(hosts).await;
+    failovers::a_vm_fails_over_and_comes_home(hosts).await;
+}
+
+/// What `service` reports of a VM now.
+async fn report(service: &dyn VmService, vm: VmId) -> Option<VmReport> {
+    service.list().await.unwrap().into_iter().find(|report| report.vm.id == vm)
+}
+
+/// Waits until the report of a VM, or its absence, is as expected.
+async fn until(service: &dyn VmService, vm: VmId, what: &str, is_so: impl Fn(Option<&VmReport>) -> bool) {
+    let deadline = Instant::now() + NOTICED_WITHIN;
+    loop {
+        let found = report(service, vm).await;
+        if is_so(found.as_ref()) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{vm} is not reported as {what}: {found:?}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Waits until a VM of the host's own is reported in `state`.
+async fn noticed(service: &dyn VmService, vm: &Vm, state: VmState) -> VmReport {
+    let is_so = |found: Option<&VmReport>| found.is_some_and(|found| found.state == state);
+    until(service, vm.id, &format!("{state:?}"), is_so).await;
+    is_reported(service, vm.id, VmRole::Primary, state).await
+}
+
+/// What a service has done itself is in its next report.
+async fn is_reported(service: &dyn VmService, vm: VmId, role: VmRole, state: VmState) -> VmReport {
+    let found = report(service, vm).await.unwrap_or_else(|| panic!("{vm} is not reported"));
+    assert_eq!(found.role, role, "{found:?}");
+    assert_eq!(found.state, state, "{found:?}");
+    found
+}
+
+/// A new VM that is off, and that the service of `host` knows.
+async fn defined(hosts: &dyn Hosts, host: usize, name: &str) -> Vm {
+    let vm = hosts.define(host, name);
+    noticed(hosts.service(host), &vm, VmState::Stopped).await;
+    vm
+}
+
+/// A new VM that runs, and that the service of `host` knows.
+async fn running(hosts: &dyn Hosts, host: usize, name: &str) -> Vm {
+    let vm = hosts.define(host, name);
+    hosts.start(host, &vm).unwrap();
+    noticed(hosts.service(host), &vm, VmState::Running).await;
+    vm
+}
+
+#[track_caller]
+fn is_refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, code: &str) {
+    let refusal = answer.unwrap_err();
+    assert_eq!(refusal.code, code, "{refusal:?}");
+}
+
+fn targets(report: &VmReport) -> Vec<&str> {
+    report.images.iter().map(|image| image.target.as_str()).collect()
+}
+
+/// The image of a report's `vda`.
+fn disk(report: &VmReport) -> &Path {
+    &report.images.iter().find(|image| image.target.as_str() == "vda").unwrap().path
+}

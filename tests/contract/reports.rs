@@ -1,0 +1,88 @@
+//! What a service says of itself, and of VMs that an admin defines, starts, migrates and saves.
+
+use landfall_proto::message::control::Consistency;
+use landfall_vm::instant::Asked;
+use landfall_vm::launching::{MACHINE_DISK, is_libvirt};
+use landfall_vm::service::{FreezeMethod, VmRole, VmState};
+
+use super::instants::{HOLD, begin, held};
+use super::{
+    FIRST, Hosts, OldDefinition, SECOND, defined, disk, is_refused, is_reported, noticed, running, targets, until,
+};
+
+pub async fn abilities_are_declared(hosts: &dyn Hosts) {
+    let abilities = hosts.service(FIRST).abilities().await.unwrap();
+    assert!(abilities.defines_vms && abilities.reads_by_instants, "{abilities:?}");
+}
+
+pub async fn a_report_follows_its_vm(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = defined(hosts, FIRST, "reported").await;
+    let off = is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+    assert_eq!(off.vm.name.as_str(), "reported");
+    assert_eq!(targets(&off), [MACHINE_DISK, "vda"]);
+    assert_eq!(disk(&off), vm.image);
+    assert!(off.fault.is_none() && !off.stopped_only && is_libvirt(&off.vm.launch.command), "{off:?}");
+    assert_eq!(off.vm.disks.len(), off.images.len());
+    for (disk, image) in off.vm.disks.iter().zip(&off.images) {
+        assert!(disk.target == image.target && disk.bytes == image.bytes && image.path.exists(), "{off:?}");
+    }
+
+    hosts.start(FIRST, &vm).unwrap();
+    let started = noticed(service, &vm, VmState::Running).await;
+    assert_ne!(started.run, off.run);
+    service.start(vm.id).await.unwrap();
+    let again = is_reported(service, vm.id, VmRole::Primary, VmState::Running).await;
+    assert_eq!(again.run, started.run, "to start a VM that runs changes nothing");
+
+    std::fs::remove_file(&vm.image).unwrap();
+    hosts.destroy(FIRST, &vm);
+    let ended = noticed(service, &vm, VmState::Stopped).await;
+    assert!(ended.run != off.run && ended.run != started.run, "{ended:?}");
+    assert_eq!(targets(&ended), [MACHINE_DISK]);
+    assert_eq!(ended.vm.disks[1].bytes, 0);
+    assert_eq!(ended.fault.unwrap().code, "image_unusable");
+    is_refused(service.instant(vm.id, HOLD, &Asked::default()).await, "image_unusable");
+    assert!(hosts.start(FIRST, &vm).is_err());
+}
+
+pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
+    let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
+    let vm = running(hosts, FIRST, "migrated").await;
+    hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Stays).unwrap();
+    let left = noticed(first, &vm, VmState::Stopped).await;
+    let arrived = noticed(second, &vm, VmState::Running).await;
+    assert_eq!(disk(&left), disk(&arrived));
+    assert!(left.fault.is_none(), "nothing in a report says that another host runs the VM: {left:?}");
+    assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
+
+    // So only the agent can keep a host from reading a disk that another one writes.
+    let instant = begin(first, &vm).await;
+    assert_eq!(instant.frozen.consistency, Consistency::Off);
+    first.thaw(instant.id()).await.unwrap();
+
+    hosts.migrate(SECOND, FIRST, &vm, OldDefinition::Goes).unwrap();
+    noticed(first, &vm, VmState::Running).await;
+    until(second, vm.id, "gone", |found| found.is_none()).await;
+    hosts.destroy(FIRST, &vm);
+}
+
+pub async fn a_saved_vm_is_an_obstacle(hosts: &dyn Hosts) {
+    let service = hosts.service(FIRST);
+    let vm = running(hosts, FIRST, "saved").await;
+    let obstacles =
+        async || -> Vec<String> { service.obstacles(vm.id).await.unwrap().into_iter().map(|note| note.code).collect() };
+    assert!(obstacles().await.is_empty());
+    hosts.managed_save(FIRST, &vm);
+    noticed(service, &vm, VmState::Stopped).await;
+    assert_eq!(obstacles().await, ["vm_saved"]);
+
+    let instant = begin(service, &vm).await;
+    assert_eq!(instant.frozen.method, FreezeMethod::Off);
+    assert_eq!(instant.frozen.consistency, Consistency::Crash, "its memory is not on its disks");
+    assert!(held(service, &instant).await);
+
+    hosts.start(FIRST, &vm).unwrap();
+    assert!(obstacles().await.is_empty());
+    hosts.destroy(FIRST, &vm);
+}
