@@ -1,0 +1,102 @@
+//! What happens to the versions of a VM without a start: a choice, a disk that is left out, a fire.
+
+use std::time::Duration;
+
+use super::{Content, Disks, Ledger, Version, Write};
+
+impl Ledger {
+    /// What the version that counts holds, whether it runs or not.
+    pub fn disks(&self, vm: usize) -> &Disks {
+        let vm = &self.vms[vm];
+        &vm.moments[vm.versions.last().map_or(0, |version| version.head)].disks
+    }
+
+    /// A person has chosen what the VM was at `site`, so that counts from now on. It may have run all the time.
+    pub fn chosen(&mut self, vm: usize, site: usize, at: Duration) -> Result<(), String> {
+        let vm = &mut self.vms[vm];
+        let version = match vm.versions.iter().rposition(|version| version.site == site) {
+            Some(index) => vm.versions.remove(index),
+            None => {
+                let left = vm.left.iter().rfind(|left| left.site == site);
+                let head = left.ok_or_else(|| format!("{} has never been at site {site}", vm.name))?.head;
+                Version { site, head, runs_on: None, is_owed_a_start: true }
+            }
+        };
+        vm.versions.push(version);
+        vm.arrived_at = at;
+        Ok(())
+    }
+
+    /// A disk is left out of the replication from now on, or no longer. `change` gets what the VM holds at each site.
+    pub fn changed_everywhere(&mut self, vm: usize, at: Duration, change: impl Fn(usize, &mut Disks)) {
+        let vm = &mut self.vms[vm];
+        for index in 0..vm.left.len() {
+            let mut disks = vm.moments[vm.left[index].head].disks.clone();
+            change(vm.left[index].site, &mut disks);
+            vm.left[index].head = vm.add_moment(disks, at);
+        }
+        for index in 0..vm.versions.len() {
+            let mut disks = vm.moments[vm.versions[index].head].disks.clone();
+            change(vm.versions[index].site, &mut disks);
+            vm.versions[index].head = vm.add_moment(disks, at);
+        }
+    }
+
+    /// The next write has gone to a disk that is left out. It belongs to no state, and must be kept like any.
+    pub fn wrote_unreplicated(&mut self, at: Duration) {
+        self.writes.push(Write { at, may_be_gone: false });
+    }
+
+    /// The only storage that had these `writes` is destroyed.
+    pub fn destroyed(&mut self, writes: &Content) {
+        writes.iter().for_each(|number| self.writes[number - 1].may_be_gone = true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Arrival, Permit, Place, Start, Stopper};
+    use super::*;
+
+    const NOW: Duration = Duration::ZERO;
+
+    fn vda(writes: &[usize]) -> Disks {
+        Disks::from([("vda".to_owned(), writes.iter().copied().collect())])
+    }
+
+    fn start(ledger: &mut Ledger, site: usize, disks: Disks) -> Result<Arrival, String> {
+        ledger.started(0, &Start { place: Place { site, host: site }, disks, at: NOW, could_know: true })
+    }
+
+    /// A VM that runs at site 0, and has made the write 1.
+    fn running() -> Ledger {
+        let mut ledger = Ledger::default();
+        ledger.add_vm("db", 0, vda(&[]), NOW);
+        start(&mut ledger, 0, vda(&[])).unwrap();
+        ledger.wrote(0, 0, "vda", NOW);
+        ledger
+    }
+
+    #[test]
+    fn an_old_copy_that_is_chosen_while_it_runs_counts_and_the_other_is_barred() {
+        let mut ledger = running();
+        assert!(ledger.chosen(0, 1, NOW).is_err());
+        ledger.permit(0, Permit::Failover { site: 1, before: None });
+        start(&mut ledger, 1, vda(&[])).unwrap();
+        ledger.stopped(0, 1, Stopper::Landfall);
+        ledger.chosen(0, 0, NOW).unwrap();
+        assert_eq!(ledger.disks(0), &vda(&[1]));
+        assert!(start(&mut ledger, 1, vda(&[])).unwrap_err().contains("old copy"));
+    }
+
+    #[test]
+    fn a_disk_that_is_no_longer_left_out_must_move_with_its_writes() {
+        let mut ledger = running();
+        ledger.wrote_unreplicated(NOW);
+        assert_eq!(ledger.disks(0), &vda(&[1]));
+        assert_eq!(ledger.writes_to_keep(), Content::from([1, 2]));
+        ledger.stopped(0, 0, Stopper::Landfall);
+        ledger.changed_everywhere(0, NOW, |_, disks| _ = disks.insert("vdb".to_owned(), Content::from([2])));
+        assert!(start(&mut ledger, 1, vda(&[1])).unwrap_err().contains("what it wrote"));
+    }
+}
