@@ -222,5 +222,10 @@ pub fn paused<T>(node: &Node, host: &Host, work: impl FnOnce() -> T) -> T {
 
 /// The present time, as `--before` takes it.
 pub fn now() -> String {
-    Utc(UnixMillis(UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64)).to_string()
+    ago(Duration::ZERO)
+}
+
+/// The same for an earlier time.
+pub fn ago(time: Duration) -> String {
+    Utc(UnixMillis((UNIX_EPOCH.elapsed().expect("a clock") - time).as_millis() as u64)).to_string()
 }

@@ -2,15 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::Duration;
 
+use landfall_kit::ledger::{Content, Disks, Stopper};
 use landfall_kit::process::eventually;
 
 use super::History;
-use super::files::{BLOCK, Content, STRIPE, pattern};
-use super::ledger::{Disks, SECOND, Vm};
+use super::files::{BLOCK, STRIPE, pattern};
+use super::second_disk::SECOND;
 use super::storage::Kind;
-use super::world::{HELPER, IMAGES, Running};
+use super::vm::Vm;
+use super::world::{HELPER, IMAGES, Image, Running};
 use crate::machine::{path, uuid, xml};
 use crate::stage::LONG;
 
@@ -22,31 +24,47 @@ impl History<'_> {
     pub(super) fn write(&mut self) {
         let copies =
             |(number, vm): (usize, &Vm)| vm.running.clone().into_iter().flatten().map(move |copy| (number, copy));
-        let running: Vec<(usize, Running)> = self.ledger.vms.iter().enumerate().flat_map(copies).collect();
+        let running: Vec<(usize, Running)> = self.vms.iter().enumerate().flat_map(copies).collect();
         let mut written = Vec::new();
         for (vm, copy) in running {
-            let side = self.world.side_of(copy.host);
             for (target, image) in &copy.disks {
                 if self.one_in(4) {
                     continue;
                 }
-                let number = self.ledger.begin_write(vm, side, self.ledger.vms[vm].copies[side][target].clone());
+                let number = self.ledger.next_write();
                 assert!(number < STRIPE / BLOCK, "a stripe has no block for this write");
                 let at = self.below(image.bytes as usize / STRIPE) * STRIPE + number * BLOCK;
                 let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == SECOND));
                 let command = format!("qemu-io -d {device} \"write -f -P {} {at} {BLOCK}\"", pattern(number));
-                // It fails if a run has just stopped the VM. The image tells.
-                _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.uuid, "--hmp", &command]);
+                let begun_at = self.now();
+                // By the number of the run, so it fails if that has ended meanwhile. The image tells.
+                _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.run, "--hmp", &command]);
                 let image = eventually(LONG, "the disk to be readable", || self.world.read(copy.host, &image.file));
-                self.ledger.end_write(&self.world.place(copy.host, &image.file), target, &image.content);
-                written.push(format!(
-                    "{number} to {} {target} on {}",
-                    self.ledger.vms[vm].name,
-                    self.world.host(copy.host).name()
-                ));
+                if image.content.contains(&number) {
+                    self.wrote(vm, copy.host, target, &image, begun_at);
+                    let host = self.world.host(copy.host).name();
+                    written.push(format!("{number} to {} {target} on {host}", self.vms[vm].name));
+                }
             }
         }
         self.record(&format!("write {}", written.join(", ")));
+    }
+
+    /// The next write is on the disk `target`, which has `image` now.
+    fn wrote(&mut self, vm: usize, host: usize, target: &str, image: &Image, at: Duration) {
+        let number = self.ledger.next_write();
+        if let Some(own) = self.own.get_mut(&self.world.place(host, &image.file)) {
+            own.content.insert(number);
+        }
+        let second = &mut self.vms[vm].second;
+        if target == SECOND {
+            second.add(self.world.side_of(host), number);
+        }
+        if target == SECOND && second.is_excluded() {
+            self.ledger.wrote_unreplicated(at);
+        } else {
+            self.ledger.wrote(vm, host, target, at);
+        }
     }
 
     /// Draws a change and makes it; false if it makes no sense now.
@@ -76,11 +94,11 @@ impl History<'_> {
         let stays = |vm: &Vm| {
             let phase = self.phases.of(vm.keeper, &vm.name);
             ["sending", "unprotected", "failed_over"].contains(&phase)
-                && !self.ledger.is_homecoming
+                && !self.is_homecoming
                 && !vm.may_return
-                && vm.may_fork.is_none()
+                && !vm.may_fork()
         };
-        let all = self.ledger.vms.iter().enumerate().filter(|(_, vm)| stays(vm));
+        let all = self.vms.iter().enumerate().filter(|(_, vm)| stays(vm));
         all.filter_map(|(number, vm)| Some((number, vm.running[vm.keeper].clone()?))).collect()
     }
 
@@ -88,6 +106,8 @@ impl History<'_> {
     pub(super) fn lose(&mut self, side: usize) -> bool {
         self.record(&format!("{} is lost", self.world.clusters[side].name()));
         self.world.clusters[side].nodes().iter().for_each(|node| node.lose());
+        // What Landfall has stopped or started until now is not the power cut's doing.
+        self.catch_up();
         let mut ran = Vec::new();
         for number in self.world.hosts_of(side) {
             let host = self.world.host(number);
@@ -101,6 +121,7 @@ impl History<'_> {
                 ran.push((number, name.to_owned()));
             }
         }
+        (0..self.vms.len()).for_each(|vm| self.stopped(vm, side, Stopper::Other));
         self.lost[side] = Some(ran);
         true
     }
@@ -111,16 +132,17 @@ impl History<'_> {
         ran.retain(|(host, name)| !self.one_in(4) && self.world.host(*host).try_virsh(&["start", name]).is_ok());
         self.world.clusters[side].start_agents();
         self.world.clusters[side].wait_formed();
+        self.repaired_at = self.now();
         self.record(&format!("{} is back, and libvirt has started {ran:?}", self.world.clusters[side].name()));
         true
     }
 
     /// Defines and starts a VM at `side`, or on the host that has its `base`.
     pub(super) fn create(&mut self, side: usize, base: Option<(usize, &Path)>, is_protected: bool) -> bool {
-        if self.ledger.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
+        if self.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
             return false;
         }
-        let name = format!("vm{}", self.ledger.vms.len());
+        let name = format!("vm{}", self.vms.len());
         let number = base.map(|(host, _)| host).or(self.one_of(self.world.hosts_of(side))).unwrap();
         let mut images = vec![("vda", self.image(number, base.map(|(_, file)| file)))];
         if self.one_in(2) {
@@ -135,7 +157,10 @@ impl History<'_> {
         self.record(&format!("{name} is created on {} with {images:?}, over {base:?}", host.name()));
         let is_excluded = images.len() == 2 && self.one_in(2);
         let disks: Disks = images.into_iter().map(|(target, (_, content))| (target.to_owned(), content)).collect();
-        self.ledger.vms.push(Vm::new(name.clone(), side, disks));
+        let mut vm = Vm { name: name.clone(), home: side, keeper: side, ..Vm::default() };
+        vm.second.hold(side, disks.get(SECOND).cloned());
+        self.vms.push(vm);
+        self.ledger.add_vm(&name, side, disks, self.now());
         eventually(LONG, "the VM to be listed", || self.world.node(number).try_cli(["vm", "show", &name]));
         if is_protected && self.up() == [true; 2] {
             let excluded = if is_excluded { " --exclude vdb" } else { "" };
@@ -153,12 +178,12 @@ impl History<'_> {
         eventually(LONG, "the VM to end", || {
             self.world.host(copy.host).try_virsh(&["destroy", &copy.uuid, "--graceful"])
         });
-        self.ledger.vms[vm].running[self.world.side_of(copy.host)] = None;
+        self.stopped(vm, self.world.side_of(copy.host), Stopper::Other);
     }
 
     /// From now on nobody may write an image of the user's.
     fn seal(&mut self, host: usize, file: &Path) {
-        if let Some(own) = self.ledger.own.get_mut(&self.world.place(host, file)) {
+        if let Some(own) = self.own.get_mut(&self.world.place(host, file)) {
             own.hash = Some(self.world.hash(host, file));
         }
     }
@@ -166,25 +191,25 @@ impl History<'_> {
     /// The VM becomes a template that stays off, and a linked clone runs on its image.
     fn clone_of(&mut self, vm: usize, copy: &Running) -> bool {
         let base = &copy.disks["vda"].file;
-        if !base.starts_with(IMAGES) || self.ledger.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
+        if !base.starts_with(IMAGES) || self.vms.iter().filter(|vm| !vm.is_deleted).count() >= VMS_MAX {
             return false;
         }
         self.switch_off(vm, copy);
         self.seal(copy.host, base);
-        self.ledger.vms[vm].is_template = true;
-        self.record(&format!("{} becomes a template", self.ledger.vms[vm].name));
+        self.vms[vm].is_template = true;
+        self.record(&format!("{} becomes a template", self.vms[vm].name));
         self.create(self.world.side_of(copy.host), Some((copy.host, base)), !self.one_in(4))
     }
 
     /// Its images stay.
     fn delete(&mut self, vm: usize, copy: &Running) -> bool {
-        let (name, side) = (self.ledger.vms[vm].name.clone(), self.world.side_of(copy.host));
-        if self.phases.of(side, &name) == "failed_over" || self.ledger.vms[vm].is_forked {
+        let (name, side) = (self.vms[vm].name.clone(), self.world.side_of(copy.host));
+        if self.phases.of(side, &name) == "failed_over" || self.vms[vm].is_forked {
             return false;
         }
         if self.phases.of(side, &name) != "sending" || self.aside(2) == 0 {
             self.type_at(side, &format!("vm disable {name}"), None);
-            self.ledger.vms[vm].is_deleted = true;
+            self.vms[vm].is_deleted = true;
         }
         self.undefine(vm, copy);
         true
@@ -195,20 +220,20 @@ impl History<'_> {
         self.switch_off(vm, copy);
         self.world.host(copy.host).virsh(&["undefine", &copy.uuid, "--checkpoints-metadata"]);
         copy.disks.values().for_each(|image| self.seal(copy.host, &image.file));
-        self.ledger.vms[vm].vanish(self.world.side_of(copy.host));
-        self.record(&format!("{} is deleted", self.ledger.vms[vm].name));
+        self.vms[vm].vanish(self.world.side_of(copy.host));
+        self.record(&format!("{} is deleted", self.vms[vm].name));
     }
 
     /// Somebody undefines an old copy that is off. Its images stay, and from then on belong to no VM.
     fn forget_old_copy(&mut self, side: usize) -> bool {
         let is_it = |vm: &&Vm| {
-            let is_plain = vm.is_forked && vm.keeper != side && vm.excluded_at.is_none() && !vm.is_template;
+            let is_plain = vm.is_forked && vm.keeper != side && !vm.second.is_excluded() && !vm.is_template;
             is_plain && !vm.may_return && vm.running[side].is_none() && self.phases.of(side, &vm.name) == "branched"
         };
-        let Some(name) = self.one_of(self.ledger.vms.iter().filter(is_it)).map(|vm| vm.name.clone()) else {
+        let Some(name) = self.one_of(self.vms.iter().filter(is_it)).map(|vm| vm.name.clone()) else {
             return false;
         };
-        for host in self.world.hosts_of(side).filter(|_| !self.ledger.is_homecoming) {
+        for host in self.world.hosts_of(side).filter(|_| !self.is_homecoming) {
             if self.world.host(host).try_virsh(&["undefine", &uuid(&name), "--checkpoints-metadata"]).is_ok() {
                 self.record(&format!("the old copy of {name} is undefined"));
                 return true;
@@ -224,21 +249,33 @@ impl History<'_> {
         fs::write(&element, self.storage.element(&file, SECOND)).unwrap();
         let words = ["attach-device", &copy.uuid, path(&element), "--persistent"];
         eventually(LONG, "the disk to be attached", || self.world.host(copy.host).try_virsh(&words));
-        let vm = &mut self.ledger.vms[vm];
-        vm.copies[vm.keeper].insert(SECOND.to_owned(), content);
-        vm.disks_since = Instant::now();
-        let step = format!("{} gets {}", vm.name, file.display());
-        self.record(&step);
+        self.change_second_disk(vm, copy.host, Some(content));
+        self.record(&format!("{} gets {}", self.vms[vm].name, file.display()));
         true
     }
 
+    /// The VM that runs on `host` has another second disk from now on, or none.
+    fn change_second_disk(&mut self, number: usize, host: usize, content: Option<Content>) {
+        let now = self.now();
+        let mut disks = self.ledger.disks_on(number, host).clone();
+        disks.remove(SECOND);
+        disks.extend(content.clone().map(|content| (SECOND.to_owned(), content)));
+        let vm = &mut self.vms[number];
+        self.ledger.changed_disks(number, host, vm.second.replicated(disks), now);
+        vm.second.hold(self.world.side_of(host), content);
+        vm.disks_since = now;
+        vm.complete_at = None;
+    }
+
     fn move_disk(&mut self, vm: usize, copy: &Running) -> bool {
-        let is_plain = |vm: usize| self.ledger.vms[vm].excluded_at.is_none();
+        let is_plain = |vm: usize| !self.vms[vm].second.is_excluded();
         let has_room =
             |(other, to): &(usize, Running)| to.host == copy.host && !to.disks.contains_key(SECOND) && is_plain(*other);
         let to = self.one_of(self.undisturbed().into_iter().filter(has_room));
         let (Some(image), Some((other, to)), true) = (copy.disks.get(SECOND), to, is_plain(vm)) else { return false };
         let host = self.world.host(copy.host);
+        let content = self.ledger.disks_on(vm, copy.host)[SECOND].clone();
+        self.change_second_disk(vm, copy.host, None);
         // No guest lets go of the disk while it runs.
         self.switch_off(vm, copy);
         host.virsh(&["detach-disk", &copy.uuid, SECOND, "--config"]);
@@ -246,11 +283,7 @@ impl History<'_> {
             host.try_virsh(&["start", &copy.uuid])
                 .or_else(|said| host.try_virsh(&["domid", &copy.uuid]).ok().filter(|id| id != "-").ok_or(said))
         });
-        let from = &mut self.ledger.vms[vm];
-        let content = from.copies[from.keeper].remove(SECOND).unwrap();
-        from.disks_since = Instant::now();
-        let step = format!("{} gives up its second disk", from.name);
-        self.record(&step);
+        self.record(&format!("{} gives up its second disk", self.vms[vm].name));
         self.attach(other, &to, Some((image.file.clone(), content)))
     }
 
@@ -265,7 +298,7 @@ impl History<'_> {
         eventually(LONG, "the disk to grow", || {
             self.world.host(copy.host).try_virsh(&["blockresize", &copy.uuid, target, &size])
         });
-        self.record(&format!("{target} of {} grows to {size}", self.ledger.vms[vm].name));
+        self.record(&format!("{target} of {} grows to {size}", self.vms[vm].name));
         true
     }
 }

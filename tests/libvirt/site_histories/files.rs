@@ -2,15 +2,15 @@
 //!
 //! Each write has a number, and a block on the disk that no other write has. So a disk's content is a set of numbers.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use landfall_kit::ledger::{Content, Disks};
+use landfall_kit::process::Node;
 use landfall_replica::folder::Manifest;
 
 use super::world::World;
-
-pub type Content = BTreeSet<usize>;
+use crate::machine::{path, uuid};
 
 pub const BLOCK: usize = 4096;
 /// A disk consists of stripes, each of which has a block for every number. It grows by one stripe.
@@ -54,6 +54,23 @@ pub fn decode(raw: &Path) -> Result<Content, String> {
         if block == [pattern(number); BLOCK] { Ok(number) } else { Err(format!("nobody wrote what block {at} has")) }
     };
     written.map(write).collect()
+}
+
+/// The disks of `vm` that `point export` writes with these `options`; its words if it fails.
+pub(super) fn exported(node: &Node, vm: &str, options: &[&str]) -> Result<Disks, String> {
+    let folder = tempfile::tempdir().unwrap();
+    let answer = node.call([&["point", "export", &uuid(vm), path(folder.path())], options].concat());
+    if answer.code != Some(0) {
+        return Err(answer.stderr);
+    }
+    let mut disks = Disks::new();
+    for file in fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path()) {
+        let target = file.file_stem().unwrap().to_str().unwrap();
+        if target.starts_with("vd") {
+            disks.insert(target.to_owned(), decode(&file)?);
+        }
+    }
+    Ok(disks)
 }
 
 /// The images of runs, branches and listed points in the storage of `host`, by that host's paths.

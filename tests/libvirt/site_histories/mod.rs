@@ -1,28 +1,36 @@
 //! Random histories of two sites: whatever is typed, built, killed or filled up, no write of a VM is lost.
 //!
-//! `verbs` has the commands, `changes` what is done beside Landfall, `outages` the long stories, and `ledger` judges after
-//! each step. A seed fixes what is drawn; how far an agent has come when it is killed is left to the machine.
+//! `verbs` has the commands, `changes` what is done beside Landfall, and `outages` the long stories. The kit's ledger
+//! judges after each step: `watching` tells it what runs, and `permits` what the commands allow. `keeping` checks the files.
+//! A seed fixes what is drawn; how far an agent has come when it is killed is left to the machine.
 
 mod changes;
 pub mod files;
-mod ledger;
+mod keeping;
 mod outages;
+mod permits;
 mod rewinding;
+mod second_disk;
 mod storage;
 mod verbs;
+mod vm;
+mod watching;
 mod world;
 
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use landfall_kit::ledger::{Disks, Ledger};
 use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::rounds;
 use landfall_kit::sim::SeededRandom;
 
-use crate::machine::{path, uuid};
+use crate::machine::uuid;
 use crate::stage::LONG;
-use ledger::{Disks, Ledger, Vm};
+use keeping::{File, Own};
 use outages::OUTAGES;
 use storage::Storage;
+use vm::Vm;
 use world::{Phases, World};
 
 /// The steps of a history. It goes on for up to twice as many until a VM has changed its site.
@@ -31,10 +39,23 @@ const STEPS: usize = 20;
 const FEW_STEPS: usize = 6;
 /// How long a step waits for what it has begun. Some things rightly never end, as while a site is lost.
 const PATIENCE: Duration = Duration::from_secs(25);
+/// By how much the clock of dates and that of the history may differ.
+const TOLERANCE: Duration = Duration::from_millis(100);
 
 struct History<'a> {
     world: &'a World,
     ledger: Ledger,
+    /// In the ledger's order.
+    vms: Vec<Vm>,
+    own: BTreeMap<File, Own>,
+    /// The images in storages that had writes which no disk has. They are read first.
+    useful_images: Vec<File>,
+    /// Whether a run may be bringing VMs home.
+    is_homecoming: bool,
+    /// How often a VM has changed its site.
+    arrivals: usize,
+    /// When the last accident was over.
+    repaired_at: Duration,
     storage: Storage<'a>,
     random: SeededRandom,
     /// For kinds of disk and further steps, so that a seed draws the same commands whatever comes of these.
@@ -48,6 +69,35 @@ struct History<'a> {
     seed: u64,
     steps: Vec<String>,
     begun: Instant,
+    /// The same as a date.
+    begun_on: Duration,
+}
+
+impl<'a> History<'a> {
+    fn new(world: &'a World, seed: u64, is_whole: bool) -> Self {
+        let mut ledger = Ledger::default();
+        ledger.tolerance = TOLERANCE;
+        Self {
+            world,
+            ledger,
+            vms: Vec::new(),
+            own: BTreeMap::new(),
+            useful_images: Vec::new(),
+            is_homecoming: false,
+            arrivals: 0,
+            repaired_at: Duration::ZERO,
+            random: SeededRandom::new(seed ^ ((world.hosts().len() as u64 - 2) << 48)),
+            second_random: SeededRandom::named(seed, "aside"),
+            storage: Storage::default(),
+            is_whole,
+            phases: Phases::default(),
+            lost: [None, None],
+            seed,
+            steps: Vec::new(),
+            begun: Instant::now(),
+            begun_on: UNIX_EPOCH.elapsed().unwrap(),
+        }
+    }
 }
 
 impl Drop for History<'_> {
@@ -80,7 +130,7 @@ impl History<'_> {
     }
 
     fn record(&mut self, step: &str) {
-        let line = format!("{:4} s  {step}", self.begun.elapsed().as_secs());
+        let line = format!("{:4} s  {step}", self.now().as_secs());
         println!("{line}");
         self.steps.push(line);
     }
@@ -89,25 +139,12 @@ impl History<'_> {
         self.lost.each_ref().map(Option::is_none)
     }
 
-    /// Holds the VMs that run, and all files, against the ledger.
-    fn check(&mut self) {
-        assert!(self.world.panics().is_empty(), "an agent has panicked");
-        // Once more if a VM has moved on while it was looked at.
-        let (phases, running) = eventually(LONG, "the VMs to be readable", || {
-            let phases = self.world.phases(self.up());
-            let running = self.world.running()?;
-            running.iter().flat_map(|vm| vm.disks.values()).try_for_each(|disk| self.ledger.is_a_state(disk))?;
-            if self.world.phases(self.up()) == phases {
-                Ok((phases, running))
-            } else {
-                Err("a phase changes".to_owned())
-            }
-        });
-        self.phases = phases;
-        for arrival in self.ledger.judge(self.world, &self.phases, running) {
-            self.record(&arrival);
-        }
-        self.ledger.check_files(self.world);
+    fn now(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    fn living(&self) -> impl Iterator<Item = (usize, &Vm)> {
+        self.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted)
     }
 
     /// Waits until no run and no failover is under way, or patience ends.
@@ -122,49 +159,59 @@ impl History<'_> {
         };
         self.check();
         if is_at_rest {
-            self.ledger.at_rest(&self.phases);
+            self.end_permits();
         } else {
             let status = |cluster: &Cluster| cluster.first().call(["site", "status", "last"]).stdout;
             self.record(&format!("  not at rest\n{}", self.world.clusters.each_ref().map(status).concat()));
         }
     }
 
-    /// Waits until the site of `there` has a point with all that `vm` wrote.
-    fn has_point(&self, vm: &Vm, there: &Node) {
-        let name = &vm.name;
-        let wanted = vm.replicated();
-        let here = self.world.clusters[vm.keeper].first();
+    /// Waits until the site of `there` has a point with all that a VM wrote, which `side` sends.
+    fn has_point(&self, number: usize, side: usize, there: &Node) {
+        let name = &self.vms[number].name;
+        let wanted = self.ledger.disks(number);
+        let here = self.world.clusters[side].first();
         eventually(LONG, &format!("a point of {name} with {wanted:?}"), || {
-            let folder = tempfile::tempdir().unwrap();
-            let exported = there.call(["point", "export", &uuid(name), path(folder.path())]);
-            let content = |target: &String| {
-                Some((target.clone(), files::decode(&folder.path().join(format!("{target}.raw"))).ok()?))
-            };
-            let found: Disks = wanted.keys().filter_map(content).collect();
-            if found == wanted {
+            let found = files::exported(there, name, &[]);
+            let has_all = |found: &Disks| wanted.iter().all(|(target, content)| found.get(target) == Some(content));
+            if found.as_ref().is_ok_and(has_all) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(400));
-            Err(format!("it has {found:?}\n{}\n{}", exported.stderr, here.call(["vm", "show", &uuid(name)]).stdout))
+            Err(format!("it has {found:?}\n{}", here.call(["vm", "show", &uuid(name)]).stdout))
         });
+    }
+
+    /// The site that replicates the version that counts. A VM that is off may have moved there without a start.
+    fn sender(&self, vm: &Vm) -> Option<usize> {
+        let sends = |side: &usize| [*side, 1 - side].map(|at| self.phases.of(at, &vm.name)) == ["sending", "receiving"];
+        let has_it = |side: &usize| *side == vm.keeper || vm.running.iter().all(Option::is_none) && !vm.may_fork();
+        (0..2).filter(sends).filter(has_it).find(|side| !vm.is_deleted && vm.gone_at != Some(*side))
     }
 
     /// Waits until each VM that is replicated has a point with all that it wrote.
     fn arrive(&mut self) {
-        for number in 0..self.ledger.vms.len() {
-            let vm = &self.ledger.vms[number];
-            let name = vm.name.clone();
-            let side = vm.keeper;
-            let phases = [side, 1 - side].map(|side| self.phases.of(side, &name).to_owned());
-            if vm.is_deleted || vm.gone_at == Some(side) || phases != ["sending", "receiving"] {
-                continue;
-            }
+        for number in 0..self.vms.len() {
+            let Some(side) = self.sender(&self.vms[number]) else { continue };
+            let name = self.vms[number].name.clone();
             let [here, there] = [side, 1 - side].map(|side| self.world.clusters[side].first());
             [here, there].iter().for_each(|node| _ = node.call(["vm", "resume", &uuid(&name)]));
-            self.has_point(vm, there);
-            self.ledger.vms[number].arrived_at = Some(Instant::now());
+            self.has_point(number, side, there);
+            self.vms[number].complete_at = Some(self.now());
             self.record(&format!("all that {name} wrote has arrived"));
         }
+    }
+
+    /// Waits until each VM that Landfall has stopped runs again.
+    fn await_owed_starts(&mut self) {
+        eventually(LONG, "each VM that Landfall has stopped to start", || {
+            let owed = self.ledger.owed_a_start().join(", ");
+            if owed.is_empty() {
+                return Ok(());
+            }
+            self.come_to_rest();
+            Err(format!("{owed} is off, although no person has stopped it"))
+        });
     }
 
     fn step(&mut self) {
@@ -186,19 +233,7 @@ impl History<'_> {
 fn history(seed: u64, hosts: &[&str], steps: usize) {
     let is_whole = steps == STEPS;
     let world = World::of(hosts, is_whole);
-    let mut history = History {
-        world: &world,
-        ledger: Ledger::default(),
-        random: SeededRandom::new(seed ^ ((hosts.len() as u64 - 2) << 48)),
-        second_random: SeededRandom::named(seed, "aside"),
-        storage: Storage::default(),
-        is_whole,
-        phases: Phases::default(),
-        lost: [None, None],
-        seed,
-        steps: Vec::new(),
-        begun: Instant::now(),
-    };
+    let mut history = History::new(&world, seed, is_whole);
     history.record(&format!("LANDFALL_SEED={seed} on {hosts:?}"));
     // Without a trail, change sets land in other ways.
     let has_trail = !seed.is_multiple_of(4);
@@ -223,7 +258,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
         {
             history.go_through(outage);
         }
-        if step < steps || history.ledger.arrivals == 0 {
+        if step < steps || history.arrivals == 0 {
             history.step();
         }
         // Not earlier, since it takes the failback out of the rest of the history.
@@ -239,8 +274,9 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
         history.type_at(side, "site failback --yes", None);
     }
     history.come_to_rest();
+    history.await_owed_starts();
     history.arrive();
-    history.record(&format!("the end: VMs have changed their site {} times", history.ledger.arrivals));
+    history.record(&format!("the end: VMs have changed their site {} times", history.arrivals));
 }
 
 /// The beginning of the history `short`; or `long` whole ones in the long form; or the one of `LANDFALL_SEED`.

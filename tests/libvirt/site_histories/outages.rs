@@ -4,7 +4,8 @@ use landfall_kit::process::{eventually, pair};
 use serde_json::json;
 
 use super::History;
-use super::ledger::{SECOND, Vm};
+use super::second_disk::SECOND;
+use super::vm::Vm;
 use crate::machine::uuid;
 use crate::stage::{LONG, allow_return, cluster};
 use crate::whole_site::until;
@@ -30,10 +31,6 @@ pub const OUTAGES: [Outage; 5] =
     [Outage::Fire, Outage::SecondDisaster, Outage::Adoption, Outage::Deletion, Outage::Spare];
 
 impl History<'_> {
-    fn living(&self) -> impl Iterator<Item = (usize, &Vm)> {
-        self.ledger.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted)
-    }
-
     fn is_protected_at_home(&self, vm: &Vm) -> bool {
         let phases = [HOME, AWAY].map(|side| self.phases.of(side, &vm.name));
         [vm.home, vm.keeper] == [HOME; 2] && vm.running[HOME].is_some() && phases == ["sending", "receiving"]
@@ -93,10 +90,10 @@ impl History<'_> {
         until(self.world.clusters[side].first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
         self.carry_out(side, "site failback --yes");
         self.living().for_each(|(_, vm)| assert!(self.is_protected_at_home(vm), "{vm:?}"));
-        for vm in moved.into_iter().map(|number| &self.ledger.vms[number]) {
+        for vm in moved.into_iter().map(|number| &self.vms[number]) {
             let copy = vm.running[HOME].as_ref().unwrap();
             let storage = self.world.node(copy.host).storage_path();
-            let mut sent = copy.disks.iter().filter(|(target, _)| vm.excluded_at.is_none() || *target != SECOND);
+            let mut sent = copy.disks.iter().filter(|(target, _)| !vm.second.is_excluded() || *target != SECOND);
             assert!(
                 !sent.any(|(_, image)| image.file.starts_with(&storage)),
                 "{vm:?} runs from its replica: {}",
@@ -109,14 +106,14 @@ impl History<'_> {
     fn fire(&mut self) {
         let [home, away] = &self.world.clusters;
         self.disaster(HOME);
-        self.world.hosts_of(HOME).for_each(|host| self.world.wipe(host));
-        self.ledger.burn(self.world, HOME);
+        self.burn(HOME);
         self.carry_out(AWAY, &format!("peer remove {} --yes", home.cap()));
         home.start_agents();
         home.form();
         pair(home, away);
         allow_return(home);
         self.lost[HOME] = None;
+        self.repaired_at = self.now();
         self.record("Home is founded again, and paired");
         self.fail_back(AWAY);
     }
@@ -138,7 +135,7 @@ impl History<'_> {
     fn adoption(&mut self) {
         self.disaster(HOME);
         self.carry_out(AWAY, "site adopt --yes");
-        self.ledger.vms.iter_mut().for_each(|vm| vm.home = AWAY);
+        self.vms.iter_mut().for_each(|vm| vm.home = AWAY);
         self.power_returns(HOME);
         self.old_copies_are_known(HOME);
         self.type_at(HOME, "site failback --yes", None);
@@ -162,7 +159,7 @@ impl History<'_> {
             until(site.first(), &format!("vm show {name}"), |shown| shown.to_string().contains("had the VM since"));
         }
         self.carry_out(AWAY, &format!("failover unplanned {name} --yes --wait"));
-        assert_eq!(self.ledger.vms[number].keeper, AWAY);
+        assert_eq!(self.vms[number].keeper, AWAY);
         self.fail_back(AWAY);
     }
 
@@ -172,7 +169,7 @@ impl History<'_> {
         pair(&self.world.clusters[AWAY], &spare);
         spare.first().cli(["settings", "set", "replication_enabled=true"]);
         self.carry_out(AWAY, "site protect --to Spare --yes");
-        self.living().for_each(|(_, vm)| self.has_point(vm, spare.first()));
+        self.living().for_each(|(number, _)| self.has_point(number, AWAY, spare.first()));
         self.power_returns(HOME);
         self.old_copies_are_known(HOME);
         self.fail_back(AWAY);

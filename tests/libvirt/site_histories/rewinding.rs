@@ -1,9 +1,9 @@
 //! Ticks and restores in a history.
 
+use landfall_kit::ledger::{Disks, Permit};
 use landfall_kit::process::eventually;
 
 use super::History;
-use super::ledger::Disks;
 use super::verbs::Accident;
 use crate::machine::uuid;
 use crate::stage::{LONG, now, number_after};
@@ -27,30 +27,31 @@ impl History<'_> {
 
     /// Takes a VM back before its last writes, and perhaps undoes that. Returns whether it was restored.
     pub(super) fn rewind(&mut self) -> bool {
-        let number = self.aside(self.ledger.vms.len());
-        let vm = &self.ledger.vms[number];
+        let number = self.aside(self.vms.len());
+        let vm = &self.vms[number];
         let phases = [vm.keeper, 1 - vm.keeper].map(|side| self.phases.of(side, &vm.name));
         if vm.is_deleted || vm.running[vm.keeper].is_none() || phases != ["sending", "receiving"] {
             return false;
         }
         self.arrive();
-        let (then, time) = (self.ledger.vms[number].replicated(), now());
-        if self.tick_numbers(&self.ledger.vms[number].name, self.ledger.vms[number].keeper).is_empty() {
+        let then = self.ledger.disks(number).clone();
+        let time = now();
+        if self.tick_numbers(&self.vms[number].name, self.vms[number].keeper).is_empty() {
             return false;
         }
         self.write();
-        let present = self.ledger.vms[number].replicated();
+        let present = self.ledger.disks(number).clone();
         let Some(undo) = self.restore(number, &format!("--before {time}"), &then) else { return false };
         if self.aside(2) == 0 || self.restore(number, &format!("--point {undo}"), &present).is_none() {
             // The ledger has just found them in the point that undoes it, which anybody may remove.
-            self.ledger.discard(present.iter().flat_map(|(target, content)| content.difference(&then[target])));
+            self.ledger.discard(number, &present);
         }
         true
     }
 
     /// The VM reads what is `wanted` if this succeeds, and else what it wrote. Returns the point that undoes it.
     fn restore(&mut self, number: usize, which: &str, wanted: &Disks) -> Option<u64> {
-        let (name, side) = (self.ledger.vms[number].name.clone(), self.ledger.vms[number].keeper);
+        let (name, side) = (self.vms[number].name.clone(), self.vms[number].keeper);
         let (node, line) = (self.world.clusters[side].first(), format!("vm restore {name} {which} --yes --no-wait"));
         if self.type_within(LONG, side, &line, None).code != Some(0) {
             return None;
@@ -63,12 +64,15 @@ impl History<'_> {
             if run["state"] == "running" { Err(run.to_string()) } else { Ok(run) }
         });
         self.record(&format!("  {} {}", run["summary"], run["vms"][0]["fault"]));
-        let undo = (run["state"] == "succeeded").then(|| {
-            self.ledger.restored(number, wanted);
-            number_after(&run.to_string(), "--point")
-        });
+        let undo = (run["state"] == "succeeded").then(|| number_after(&run.to_string(), "--point"));
+        if undo.is_none() {
+            self.ledger.retain_permits(number, |permit| !matches!(permit, Permit::Restore { .. }));
+        }
         self.type_at(side, &format!("vm start {name}"), None);
         self.come_to_rest();
+        if undo.is_some() {
+            assert_eq!(self.ledger.disks(number), wanted, "{name} is not restored");
+        }
         self.arrive();
         undo
     }

@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use landfall_kit::ledger::Content;
 use landfall_kit::volume::Volume;
 
 use super::History;
-use super::files::{Content, STRIPE, blank};
-use super::ledger::Own;
+use super::files::{STRIPE, blank};
+use super::keeping::Own;
 use super::world::IMAGES;
 use crate::clustering::{Ceph, disk, has};
 use crate::machine::path;
@@ -72,7 +73,7 @@ impl History<'_> {
             None => self.blank_disk(host, &name),
         };
         let content = self.world.read(host, &file).unwrap().content;
-        self.ledger.own.insert(self.world.place(host, &file), Own { content: content.clone(), hash: None });
+        self.own.insert(self.world.place(host, &file), Own { content: content.clone(), hash: None });
         (file, content)
     }
 

@@ -1,14 +1,13 @@
 //! The commands of a history, and the accidents that strike while one runs.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use landfall_kit::process::Answer;
-use serde_json::Value;
 
-use super::ledger::Fork;
 use super::{History, PATIENCE};
 use crate::machine::uuid;
+use crate::stage::ago;
 
 /// How often it is drawn; the phases of a VM in which it makes sense, at the site where it is typed; its words; its options.
 /// Words in capitals are filled in. `abroad` fits a VM that is not at its home, at either site.
@@ -16,7 +15,7 @@ type Verb = (usize, &'static str, &'static str, &'static [&'static str]);
 
 #[rustfmt::skip]
 const VERBS: [Verb; 24] = [
-    (8, "receiving", "site failover THERE --yes", &["--before 3s", "--force", "--overcommit", "--except VM", "--skip-verify", "--no-wait"]),
+    (8, "receiving", "site failover THERE --yes", &["--before TIME", "--force", "--overcommit", "--except VM", "--skip-verify", "--no-wait"]),
     (5, "sending", "site failover HERE --yes", &["--overcommit", "--except VM", "--no-wait"]),
     (9, "abroad", "site failback --yes", &["VM", "--with VM", "--start +6s", "--overcommit", "--no-wait"]),
     (2, "receiving", "site drill", &["--keep", "--before 3s", "--except VM", "--skip-verify", "--no-wait"]),
@@ -66,7 +65,7 @@ impl History<'_> {
     pub(super) fn command(&mut self) -> bool {
         let (_, phases, words, options) = *self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
         let (is_blind, is_advised) = (self.one_in(8), self.one_in(8));
-        let vms = self.ledger.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted);
+        let vms = self.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted);
         let places = vms.flat_map(|(number, vm)| [0, 1].map(|side| (number, vm, side)));
         let fitting = places.filter(|(_, _, side)| self.up()[*side]).filter_map(|(number, vm, side)| {
             let fits = |phase| phase == self.phases.of(side, &vm.name) || phase == "abroad" && vm.keeper != vm.home;
@@ -81,7 +80,7 @@ impl History<'_> {
         let Some(words) = words.map(|word| self.filled(word, vm, side)).collect::<Option<Vec<_>>>() else {
             return false;
         };
-        let (line, known) = (words.join(" "), &self.ledger.vms[vm]);
+        let (line, known) = (words.join(" "), &self.vms[vm]);
         if line.starts_with("vm start") && (known.is_template || known.running[side].is_some()) {
             return false;
         }
@@ -114,7 +113,7 @@ impl History<'_> {
 
     /// A site gives up the home of the VMs that it has taken over, whether that home is lost or not.
     pub(super) fn adopt(&mut self) {
-        let abroad = self.ledger.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
+        let abroad = self.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
         if let Some(side) = self.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {
             self.type_at(side, "site adopt --yes", None);
             self.come_to_rest();
@@ -123,16 +122,16 @@ impl History<'_> {
 
     /// Frees room. The ledger excuses no loss for it: a write that no disk has belongs to a branch, which must stay.
     pub(super) fn remove_points(&mut self) {
-        let places = (0..self.ledger.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
+        let places = (0..self.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
         let points = places.filter_map(|(vm, side)| Some((vm, side, self.filled("POINT", vm, side)?)));
         let Some((vm, side, point)) = self.one_of(points) else { return };
         let which = if self.one_in(2) { format!("--point {point}") } else { "--older-than 1s".to_owned() };
-        self.type_at(side, &format!("point remove {} {which} --yes", self.ledger.vms[vm].name), None);
+        self.type_at(side, &format!("point remove {} {which} --yes", self.vms[vm].name), None);
     }
 
     /// `None` if there is nothing that the word could stand for.
     fn filled(&self, word: &str, vm: usize, side: usize) -> Option<String> {
-        let (name, cluster) = (&self.ledger.vms[vm].name, &self.world.clusters[side]);
+        let (name, cluster) = (&self.vms[vm].name, &self.world.clusters[side]);
         let ask = |noun: &str, verb: &str| cluster.first().try_cli([noun, verb, &uuid(name)]).ok();
         Some(match word {
             "VM" => name.clone(),
@@ -144,6 +143,7 @@ impl History<'_> {
                 self.tick(name, side).unwrap_or(listed)
             }
             "BRANCH" => self.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
+            "TIME" => ago(Duration::from_secs(3)),
             "WAIT" => format!("--timeout {}s", PATIENCE.as_secs()),
             word => word.to_owned(),
         })
@@ -161,7 +161,8 @@ impl History<'_> {
         line: &str,
         accident: Option<(Accident, usize)>,
     ) -> Answer {
-        let (node, typed_at) = (self.one_of(self.world.clusters[side].nodes()).unwrap(), Instant::now());
+        let node = self.one_of(self.world.clusters[side].nodes()).unwrap();
+        let typed = self.permit(side, line);
         self.record(&format!("{}$ landfall {line}", node.name()));
         let answer = std::thread::scope(|scope| {
             let answer = scope.spawn(|| node.call_within(limit, line.split(' ')));
@@ -173,7 +174,12 @@ impl History<'_> {
         let said = answer.stderr.lines().filter(|_| answer.code != Some(0)).collect::<Vec<_>>().join(" ");
         self.record(&format!("  exit {:?} {said}", answer.code));
         assert!(!answer.stderr.contains("Usage:"), "{answer}");
-        self.permit(side, line, typed_at, &answer);
+        // Refused, or not found.
+        if matches!(answer.code, Some(3 | 4)) {
+            self.revoke(&typed);
+        } else {
+            self.accept(&typed);
+        }
         answer
     }
 
@@ -191,43 +197,6 @@ impl History<'_> {
                 self.world.fill(host, false);
             }
         }
-    }
-
-    /// Tells the ledger what a command allows.
-    fn permit(&mut self, side: usize, line: &str, typed_at: Instant, answer: &Answer) {
-        // Refused, or not found.
-        if matches!(answer.code, Some(3 | 4)) {
-            return;
-        }
-        let is = |beginning: &str| line.starts_with(beginning);
-        let [here, there] = [side, 1 - side].map(|side| format!("site failover {}", self.world.clusters[side].cap()));
-        self.ledger.is_homecoming |= is(&here) || is("site failback");
-        for (number, vm) in self.ledger.vms.iter_mut().enumerate() {
-            let is_named = line.split(' ').any(|word| word == vm.name);
-            if is(&there) && !is_named || is("failover unplanned") && is_named {
-                let is_newest = !line.contains("--before") && !line.contains("--point");
-                let fork = vm.may_fork.filter(|fork| fork.side == side).unwrap_or(Fork { side, typed_at, is_newest });
-                vm.may_fork =
-                    Some(Fork { is_newest: is_newest && fork.is_newest, ..fork }).filter(|_| vm.keeper != side);
-            }
-            vm.may_go_back |= is(&there) && !is_named && line.contains("--before") && vm.keeper == side;
-            let keeps_other = line.contains(if vm.keeper == side { "--keep there" } else { "--keep here" });
-            let takes_back = is("site cancel") || is_named && (is("failover cancel") || keeps_other);
-            vm.may_return |=
-                takes_back && ["failed_over", "cancelling", ""].contains(&self.phases.of(vm.keeper, &vm.name));
-            vm.may_return &= !(is(&here) || is("site failback") || is_named && is("failover reverse"));
-            if is_named && is("failover discard") {
-                self.ledger.discarding = Some((number, side));
-            }
-            if is_named && is("vm disable") && self.phases.of(side, &vm.name) == "receiving" {
-                vm.forget(side);
-            }
-            if is_named && is("vm enable") {
-                let shown =
-                    self.world.clusters[side].first().try_cli(["vm", "show", &uuid(&vm.name)]).unwrap_or(Value::Null);
-                vm.excluded_at = (shown["excluded_disks"][0] == "vdb").then_some(side);
-                vm.disks_since = Instant::now();
-            }
-        }
+        self.repaired_at = self.now();
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use landfall_kit::ledger::{Content, Disks};
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;
 
-use super::files::{self, Content};
-use super::ledger::File;
+use super::files;
+use super::keeping::File;
 use super::storage::Kind;
 use crate::machine::{path, uuid};
 use crate::site::{Host, Site, Users, outcome};
@@ -35,6 +36,16 @@ pub struct Running {
     /// libvirt's number for this run.
     pub run: String,
     pub disks: BTreeMap<String, Image>,
+}
+
+impl Running {
+    pub fn is_run(&self, other: &Self) -> bool {
+        self.host == other.host && self.run == other.run
+    }
+
+    pub fn contents(&self) -> Disks {
+        self.disks.iter().map(|(target, image)| (target.clone(), image.content.clone())).collect()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -124,7 +135,7 @@ impl World {
         self.host(host).root().join(file.strip_prefix("/").unwrap())
     }
 
-    /// The ledger's name for a disk of `host`. All hosts of a site share a volume.
+    /// The one name for a disk of `host`. All hosts of a site share a volume.
     pub fn place(&self, host: usize, file: &Path) -> File {
         let is_shared = [Kind::Block, Kind::Ceph].contains(&Kind::of(file));
         (if is_shared { self.hosts_of(self.side_of(host)).next().unwrap() } else { host }, file.to_owned())
@@ -189,6 +200,12 @@ impl World {
                     disks.insert(target.to_owned(), self.read(host, &file)?);
                 }
                 all.push(Running { uuid: uuid.to_owned(), host, run, disks });
+            }
+        }
+        // Otherwise a VM that has moved on meanwhile would seem to run twice.
+        for copy in &all {
+            if self.host(copy.host).try_virsh(&["domid", &copy.uuid])? != copy.run {
+                return Err(format!("{} has just ended", copy.uuid));
             }
         }
         Ok(all)

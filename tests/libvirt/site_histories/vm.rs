@@ -1,0 +1,80 @@
+//! What a history knows of a VM beside the ledger: how it was last seen, and what commands have begun for it.
+
+use std::time::Duration;
+
+use super::second_disk::SecondDisk;
+use super::world::Running;
+
+/// A command that may start a VM from a point.
+#[derive(Clone, Copy, Debug)]
+pub struct Failover {
+    pub side: usize,
+    pub typed_at: Duration,
+    /// When the point that it must take had all that the VM wrote, if that is known.
+    pub complete_at: Option<Duration>,
+}
+
+/// A failover that has started a VM without its last writes.
+#[derive(Clone, Copy, Debug)]
+pub struct Loss {
+    pub by: Failover,
+    /// When the first write was made that the VM lacks.
+    pub since: Duration,
+}
+
+#[derive(Debug, Default)]
+pub struct Vm {
+    pub name: String,
+    pub home: usize,
+    /// The site whose version counts in the ledger.
+    pub keeper: usize,
+    /// As it was last seen at each site.
+    pub running: [Option<Running>; 2],
+    pub second: SecondDisk,
+    /// When it last got writes that it has not made there: with a disk, or with another version.
+    pub disks_since: Duration,
+    /// When a point last had all that it wrote.
+    pub complete_at: Option<Duration>,
+    /// The commands that have yet to start it, oldest first.
+    pub failovers: Vec<Failover>,
+    /// The loss that has yet to be held against its announcement.
+    pub loss: Option<Loss>,
+    /// Whether the other site has a version of its own.
+    pub is_forked: bool,
+    /// Whether each site has had the time to learn that the other one's version counts.
+    pub could_know: [bool; 2],
+    /// Whether somebody has chosen the other site's version, by `cancel` or `resolve`.
+    pub may_return: bool,
+    /// Whether somebody has ended its replication, which frees an old copy.
+    pub is_disabled: bool,
+    /// The site at which somebody has typed `vm stop`.
+    pub stopping_at: Option<usize>,
+    pub is_template: bool,
+    /// The site at which it has no domain any more.
+    pub gone_at: Option<usize>,
+    /// Whether it has no replica either.
+    pub is_deleted: bool,
+}
+
+impl Vm {
+    /// Its domain at `side` is gone.
+    pub fn vanish(&mut self, side: usize) {
+        self.gone_at = Some(side);
+        self.second.orphan(side);
+    }
+
+    /// Another version counts from `now` on.
+    pub fn pass_to(&mut self, side: usize, now: Duration) {
+        self.keeper = side;
+        self.disks_since = now;
+        self.complete_at = None;
+        self.is_forked = false;
+        self.could_know = [false; 2];
+        self.may_return = false;
+    }
+
+    /// Whether a command may yet start it at the other site from a point.
+    pub fn may_fork(&self) -> bool {
+        self.failovers.iter().any(|failover| failover.side != self.keeper)
+    }
+}
