@@ -46,6 +46,8 @@ pub trait Hosts {
     fn folder(&self, name: &str) -> PathBuf;
     /// The path by which this process reaches a socket of `host`.
     fn reach(&self, host: usize, socket: &Path) -> PathBuf;
+    /// Whether its disks are files, which QEMU locks.
+    fn locks_images(&self) -> bool;
     fn define(&self, host: usize, name: &str) -> Vm;
     fn start(&self, host: usize, vm: &Vm) -> Result<(), String>;
     fn destroy(&self, host: usize, vm: &Vm);

@@ -56,10 +56,20 @@ pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
     assert!(left.fault.is_none(), "nothing in a report says that another host runs the VM: {left:?}");
     assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
 
-    // So only the agent can keep a host from reading a disk that another one writes.
+    // An image file has QEMU's lock. A volume has none, so the agent must learn that the VM may run elsewhere.
+    match first.instant(vm.id, HOLD, &Asked::default()).await {
+        Ok(instant) => {
+            assert!(instant.has_migrated && !hosts.locks_images(), "a disk that another host writes is read as off");
+            first.thaw(instant.id()).await.unwrap();
+        }
+        refused => is_refused(refused, "vm_busy"),
+    }
+    hosts.destroy(SECOND, &vm);
+    noticed(second, &vm, VmState::Stopped).await;
     let instant = begin(first, &vm).await;
-    assert_eq!(instant.frozen.consistency, Consistency::Off);
+    assert!(instant.has_migrated && instant.frozen.consistency == Consistency::Off);
     first.thaw(instant.id()).await.unwrap();
+    hosts.start(SECOND, &vm).unwrap();
 
     hosts.migrate(SECOND, FIRST, &vm, OldDefinition::Goes).unwrap();
     noticed(first, &vm, VmState::Running).await;

@@ -60,6 +60,10 @@ impl<'a> Real<'a> {
 }
 
 impl Hosts for Real<'_> {
+    fn locks_images(&self) -> bool {
+        true
+    }
+
     fn service(&self, host: usize) -> &dyn VmService {
         &self.services[host].remote
     }

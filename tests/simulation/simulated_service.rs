@@ -33,6 +33,10 @@ impl Simulated {
 }
 
 impl Hosts for Simulated {
+    fn locks_images(&self) -> bool {
+        false
+    }
+
     fn service(&self, host: usize) -> &dyn VmService {
         &self.services[host]
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -83,6 +83,15 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> R
     let (host, message) = (&other.node, format!("the VM runs on {}", other.node));
     let remedy = format!("no action is needed if it is migrating or shutting down; otherwise stop it on {host}");
     Err(Refusal::new(Class::Failed, "still_running", message).field("vm").remedy(remedy))
+}
+
+/// Refuses a VM that has migrated away from this host, unless every other one can say whether it runs there.
+pub async fn refuse_silence(node: &Node, age: Duration) -> Result<(), Refusal> {
+    let (round, state) = (recent(node, age).await, node.state());
+    let Some(host) = round.silent.iter().find_map(|host| Some(&state.members.get(host)?.node)) else { return Ok(()) };
+    let message = format!("the VM has migrated away from {}, and may run on {host}, which does not answer", node.name);
+    let remedy = format!("start the agent of {host}; if that host is dead, start the VM on another one");
+    Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(remedy))
 }
 
 /// What a plan says of the hosts of this site that do not answer.

@@ -234,7 +234,11 @@ impl Sender {
         let (service, vm) = (self.node.vms.service()?, &self.primary.vm);
         let begin = || Standstill::hold(service, vm.id, hold, asked);
         let begun = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
-        refuse_torn(&self.node, vm.id, begun.1.frozen.method, RECENT).await.map(|()| begun)
+        refuse_torn(&self.node, vm.id, begun.1.frozen.method, RECENT).await?;
+        if begun.1.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
+            sightings::refuse_silence(&self.node, RECENT).await?;
+        }
+        Ok(begun)
     }
 
     /// What this cycle reads for the weekly check. A failover never waits for that.

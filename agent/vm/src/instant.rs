@@ -80,11 +80,14 @@ pub struct Instant {
     /// For how long the guest's file systems were frozen at most, in microseconds.
     #[serde(default)]
     pub at_rest_micros: u64,
+    /// Whether the VM is off here only because it has migrated to another host. It may still run there.
+    #[serde(default)]
+    pub has_migrated: bool,
 }
 
 impl From<Frozen> for Instant {
     fn from(frozen: Frozen) -> Self {
-        Self { frozen, views: Vec::new(), not_at_rest: None, at_rest_micros: 0 }
+        Self { frozen, views: Vec::new(), not_at_rest: None, at_rest_micros: 0, has_migrated: false }
     }
 }
 

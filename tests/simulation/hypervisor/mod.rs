@@ -34,13 +34,24 @@ pub struct Domain {
     /// Changes with each start and stop.
     pub run: u64,
     pub is_saved: bool,
+    /// Whether it is off because it has migrated away.
+    pub has_migrated: bool,
     /// When its guest will have shut down, and who has asked for that.
     pub shutdown: Option<(Duration, Stopper)>,
 }
 
 impl Domain {
     fn new(definition: Definition, role: VmRole, run: u64) -> Self {
-        Self { definition, role, run_folder: None, is_running: false, run, is_saved: false, shutdown: None }
+        Self {
+            definition,
+            role,
+            run_folder: None,
+            is_running: false,
+            run,
+            is_saved: false,
+            has_migrated: false,
+            shutdown: None,
+        }
     }
 }
 
@@ -232,7 +243,9 @@ impl Hypervisors {
             return Err("another QEMU has locked its image".to_owned());
         }
         let run = self.next_number();
-        self.hosts[host].domains.insert(vm, Domain { is_running: true, is_saved: false, run, ..domain.clone() });
+        self.hosts[host]
+            .domains
+            .insert(vm, Domain { is_running: true, is_saved: false, has_migrated: false, run, ..domain.clone() });
         if let Err(fault) = domain.definition.read().and_then(|disks| self.judge_start(host, &domain, disks)) {
             self.fault(format!("on {}: {fault}", self.hosts[host].name));
         }

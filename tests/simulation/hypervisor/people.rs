@@ -65,7 +65,7 @@ impl Hypervisors {
             *path = copy;
         }
         domain.run = self.next_number();
-        let left = Domain { is_running: false, run: self.next_number(), ..domain.clone() };
+        let left = Domain { is_running: false, has_migrated: true, run: self.next_number(), ..domain.clone() };
         self.hosts[to].domains.insert(vm, domain);
         self.hosts[from].domains.remove(&vm);
         self.hosts[from].domains.extend((leaves_definition && is_shared).then_some((vm, left)));

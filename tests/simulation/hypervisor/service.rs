@@ -158,12 +158,17 @@ impl Service {
         }
     }
 
-    /// Begins an instant. The disks of a VM that is off here are torn if another host runs it: they are read without a lock.
+    /// Begins an instant. If the VM is off here and another host runs it, libvirt refuses image files by QEMU's lock, and
+    /// reads volumes torn. These disks count as volumes whenever the agent has a way to find out.
     fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         let mut all = self.reach()?;
         let (number, now) = (all.next_number(), all.now());
         let domain = all.hosts[self.host].domain(vm)?.clone();
         let writer = all.user_of(&domain.definition).filter(|_| !domain.is_running);
+        let can_ask = |writer| all.has_answered(writer) && all.has_answered(self.host);
+        if writer.is_some_and(|writer| !domain.has_migrated && !can_ask(writer)) {
+            return Err(failed("vm_busy", "another QEMU writes its images".to_owned()));
+        }
         let host = &mut all.hosts[self.host];
         if domain.role == VmRole::Replica {
             return Err(refused("vm_is_replica", "the VM is a replica on this node"));
@@ -354,7 +359,9 @@ impl VmService for Service {
 
     async fn instant(&self, vm: VmId, hold: Duration, _: &Asked) -> Result<Instant, Refusal> {
         self.await_turn(vm).await?;
-        self.hold(vm, hold).map(Instant::from)
+        let mut instant = Instant::from(self.hold(vm, hold)?);
+        instant.has_migrated = self.with(|host| Ok(host.domain(vm)?.has_migrated))?;
+        Ok(instant)
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {

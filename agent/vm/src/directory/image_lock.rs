@@ -1,9 +1,6 @@
 //! The locks on a VM's images: ours, and those by which QEMU's programs keep out of each other's way.
 //!
-//! QEMU locks single bytes of an image by open-file-description locks (`block/file-posix.c`, RAW_LOCK_PERM_BASE and
-//! RAW_LOCK_SHARED_BASE): byte 100 + P says "I use permission P", byte 200 + P says "nobody else may use P". Such a lock is
-//! only ever a read lock, and whoever comes later asks whether one is there. An image that is read here is locked as
-//! QEMU's own readers lock it, and one that a QEMU writes is refused.
+//! An image that is read here is locked as QEMU's own readers lock it, and one that a QEMU writes is refused.
 //!
 //! A VM's command takes QEMU's locks itself, so for that we hold a lock of our own kind: flock(2), which QEMU does not see.
 //! On NFS and SMB the kernel turns that into a lock on the whole file (flock(2), "NFS details" and "CIFS details"), which
@@ -14,20 +11,13 @@ use std::path::Path;
 
 use landfall_proto::Refusal;
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{FlockOperation, FsWord, flock, fstatfs};
 use serde::{Deserialize, Serialize};
 
 use super::foreign;
+use crate::qemu_locks::{READS, REFUSED, RESIZES, USED, WRITES, is_locked, set};
 
-/// QEMU's permissions, as bits (`include/block/block-common.h`): consistent reading, writing, resizing.
-const READS: i64 = 0;
-const WRITES: i64 = 1;
-const RESIZES: i64 = 3;
-/// Where QEMU says what it uses, and what it leaves to nobody else.
-const USED: i64 = 100;
-const REFUSED: i64 = 200;
 /// Our byte on network file systems, past all of QEMU's.
 const OURS: i64 = 300;
 
@@ -92,22 +82,6 @@ fn among_qemus(file: &File, purpose: Purpose) -> Result<bool, Errno> {
         }
     }
     Ok(false)
-}
-
-fn set(file: &File, kind: i32, byte: i64) -> Result<(), Errno> {
-    fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(kind, byte))).map(drop)
-}
-
-fn is_locked(file: &File, byte: i64) -> Result<bool, Errno> {
-    let mut found = one_byte(libc::F_WRLCK, byte);
-    fcntl(file, FcntlArg::F_OFD_GETLK(&mut found))?;
-    Ok(i32::from(found.l_type) != libc::F_UNLCK)
-}
-
-fn one_byte(kind: i32, byte: i64) -> libc::flock {
-    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
-    // Such locks belong to no process: fcntl(2) wants 0.
-    libc::flock { l_type, l_whence, l_start: byte, l_len: 1, l_pid: 0 }
 }
 
 #[cfg(test)]

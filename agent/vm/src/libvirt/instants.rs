@@ -239,8 +239,10 @@ impl Instants {
                     seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
                 let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
                 let images = found.iter().map(|found| found.image.clone()).collect();
+                let has_migrated = seen.state.ends_with("(migrated)");
                 let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
-                (Held::Off(Box::new(off)), Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views), 0)
+                let instant = Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views);
+                (Held::Off(Box::new(off)), Instant { has_migrated, ..instant }, 0)
             };
         // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
         if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{is_indirect, stored_in};
 use landfall_replica::image::qemu::{QEMU_NBD, missing, options};
 use serde_json::{Value, json};
@@ -69,6 +69,22 @@ struct Server {
     socket: PathBuf,
 }
 
+/// Refuses if another host runs the VM, whose agent may not be there to say so. That QEMU has locked all its image files.
+async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
+    let mut files: Vec<_> = found.iter().map(|found| found.image.path.clone()).collect();
+    crate::aside::blocking(move || {
+        files.retain(|file| file.is_file());
+        if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::is_written(file)) {
+            return Ok(());
+        }
+        let message = "the VM is off on this host, but another QEMU writes its images";
+        Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message)
+            .field("vm")
+            .remedy("if another host runs the VM, start that host's agent: `landfall node list` shows which is down"))
+    })
+    .await
+}
+
 impl Off {
     /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
     /// are only watched, for an agent that reads the files.
@@ -81,6 +97,9 @@ impl Off {
         untouched: &Untouched,
     ) -> Result<(Self, Vec<View>), Refusal> {
         let (vm, since) = (seen.domain.id, asked.and_then(|asked| asked.since));
+        if seen.domain.run.is_none() {
+            refuse_written(found).await?;
+        }
         let stamps = Stamps::of(host, vm, run, found).await;
         let unchanged = since.is_some_and(|mark| untouched.since(vm, mark, &stamps));
         let is_unread = unchanged && asked.is_some_and(|asked| asked.skips_unchanged);
