@@ -256,8 +256,14 @@ impl VmSide {
     /// The same as the service has them at this moment: a VM may have come since its last report. `None` if it is silent.
     pub async fn local_now(&self) -> Option<Vec<LocalVm>> {
         let reported = self.vms()?;
-        let listed = tokio::time::timeout(LIST_PATIENCE, self.service.as_ref()?.list()).await.ok().and_then(Result::ok);
-        Some(listed.as_deref().unwrap_or(&reported).iter().map(local).collect())
+        // Only a hypervisor's VMs come at any moment. A new folder is no VM until its service has reported it.
+        if !self.abilities.get().is_some_and(|abilities| abilities.defines_vms) {
+            return Some(reported.iter().map(local).collect());
+        }
+        match tokio::time::timeout(LIST_PATIENCE, self.service.as_ref()?.list()).await {
+            Ok(listed) => Some(listed.ok()?.iter().map(local).collect()),
+            Err(_) => (self.state() == VmServiceState::Running).then(|| reported.iter().map(local).collect()),
+        }
     }
 
     /// One VM, if it is here; also `None` if nothing is known.
@@ -269,10 +275,15 @@ impl VmSide {
     pub fn here(&self, vm: VmId) -> Option<Option<Here>> {
         let reported = self.fresh()?;
         let found = reported.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let is_definition = self.abilities.get().is_some_and(|abilities| abilities.defines_vms);
+        if found.is_none() && is_definition && reported.degraded.is_some() {
+            // A service that cannot ask its hypervisor lists nothing, and the VM may run on.
+            return None;
+        }
         Some(found.map(|report| Here {
             since: reported.first_seen.get(&vm).copied().unwrap_or_default(),
             running: report.state == VmState::Running,
-            is_definition: self.abilities.get().is_some_and(|abilities| abilities.defines_vms),
+            is_definition,
         }))
     }
 
