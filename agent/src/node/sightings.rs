@@ -81,17 +81,27 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> R
         return Ok(());
     };
     let (host, message) = (&other.node, format!("the VM runs on {}", other.node));
-    let remedy = format!("no action is needed if it is migrating or shutting down; otherwise stop it on {host}");
+    let remedy = format!("no action is needed if it is migrating or shutting down; otherwise switch it off on {host}");
     Err(Refusal::new(Class::Failed, "still_running", message).field("vm").remedy(remedy))
 }
 
-/// Refuses a VM that has migrated away from this host, unless every other one can say whether it runs there.
-pub async fn refuse_silence(node: &Node, age: Duration) -> Result<(), Refusal> {
+/// Refuses a VM that has migrated away from this host, unless every other one says that it does not have the VM.
+pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let (round, state) = (recent(node, age).await, node.state());
-    let Some(host) = round.silent.iter().find_map(|host| Some(&state.members.get(host)?.node)) else { return Ok(()) };
-    let message = format!("the VM has migrated away from {}, and may run on {host}, which does not answer", node.name);
-    let remedy = format!("start the agent of {host}; if that host is dead, start the VM on another one");
-    Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(remedy))
+    let other = |hosts: &[MemberId]| {
+        hosts.iter().filter(|host| **host != node.me).find_map(|host| Some(&state.members.get(host)?.node))
+    };
+    let busy = |what: String| {
+        let message = format!("the VM has migrated away from {}, and {what}", node.name);
+        Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm")
+    };
+    if let Some(host) = other(&round.silent) {
+        return Err(busy(format!("may run on {host}, which does not answer"))
+            .remedy(format!("start the agent of {host}; if that host is dead, start the VM on another one")));
+    }
+    let Some(host) = other(&round.of(vm).off_on) else { return Ok(()) };
+    Err(busy(format!("may have newer disks on {host}, where it is off"))
+        .remedy(format!("start the VM, or remove its old definition on {}: `virsh undefine {vm}`", node.name)))
 }
 
 /// What a plan says of the hosts of this site that do not answer.

@@ -23,8 +23,8 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::decide::send::sender::{self, Step};
 use crate::node::Node;
 use crate::node::changes::Changes;
-use crate::node::question;
 use crate::node::targets::control_target;
+use crate::node::{question, sightings};
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
 use crate::send::limits::Limits;
@@ -163,6 +163,9 @@ impl Senders {
     /// down.
     async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
         let (vm, name) = (primary.vm.id, &primary.vm.name);
+        if step == Step::Release && self.keeps_role(primary).await {
+            return;
+        }
         let commit = |step| {
             let command = match step {
                 Step::Claim { down } => {
@@ -190,6 +193,17 @@ impl Senders {
             }
             Err(refusal) => tracing::info!(%vm, ?step, %refusal, "sender role not committed"),
         }
+    }
+
+    /// Whether this node goes on sending a VM of which it has only the definition. It gives way to a rival that runs the
+    /// VM. An agent of 0.3 is a rival for a mere definition, and what runs after a release is an old copy.
+    async fn keeps_role(&self, primary: &Primary) -> bool {
+        let vm = primary.vm.id;
+        if primary.sender != Some(self.node.me) || self.node.vms.here(vm) == Some(None) {
+            return false;
+        }
+        let runs_on = sightings::recent(&self.node, CHECK_INTERVAL).await.of(vm).runs_on;
+        self.node.state().vm(vm).is_released() || !runs_on.iter().any(|host| primary.rivals.contains(host))
     }
 
     /// Starts the senders that this node should run, and ends the others.

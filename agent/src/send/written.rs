@@ -236,7 +236,7 @@ impl Sender {
         let begun = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
         refuse_torn(&self.node, vm.id, begun.1.frozen.method, RECENT).await?;
         if begun.1.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
-            sightings::refuse_silence(&self.node, RECENT).await?;
+            sightings::refuse_migrated(&self.node, vm.id, RECENT).await?;
         }
         Ok(begun)
     }

@@ -69,9 +69,10 @@ struct Server {
     socket: PathBuf,
 }
 
-/// Refuses if another host runs the VM, whose agent may not be there to say so. That QEMU has locked all its image files.
+/// Refuses if another host runs the VM, whose agent may not be there to say so. That QEMU has locked all that it writes.
 async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
-    let mut files: Vec<_> = found.iter().map(|found| found.image.path.clone()).collect();
+    let mut files: Vec<_> =
+        found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
     crate::aside::blocking(move || {
         files.retain(|file| file.is_file());
         if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::is_written(file)) {
