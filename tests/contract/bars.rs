@@ -49,7 +49,14 @@ pub async fn a_lock_stops_nothing(hosts: &dyn Hosts, vm: &Vm) {
     service.lock(vm.id, false).await.unwrap();
     assert_ne!(is_reported(service, vm.id, VmRole::Primary, VmState::Running).await.run, before.run);
 
-    // What an admin has switched off stays off.
+    // An old copy that is stopped stays off.
+    service.lock(vm.id, true).await.unwrap();
+    service.stop(vm.id).await.unwrap();
+    service.lock(vm.id, false).await.unwrap();
+    is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+
+    // So does what an admin has switched off.
+    service.start(vm.id).await.unwrap();
     service.lock(vm.id, true).await.unwrap();
     hosts.destroy(FIRST, vm);
     noticed(service, vm, VmState::Stopped).await;

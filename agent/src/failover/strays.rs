@@ -11,14 +11,17 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, PromotionId};
+use landfall_replica::folder::run;
 use landfall_store::State;
 use landfall_vm::instant::Note;
-use landfall_vm::service::{VmReport, VmRole, VmState};
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Failover;
-use crate::decide::failover::hosts::{is_old_copy, must_give_way};
+use super::runs::silent;
+use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
+use crate::node::blocking::blocking;
 
 /// When this agent has set the old definition of a VM aside.
 pub(super) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
@@ -35,9 +38,9 @@ impl Failover {
                     if !runs || must_give_way(state, vm) {
                         self.work(vm, |this| async move { this.end_old_copy(vm).await });
                     }
-                    notes.extend(
-                        (runs && (record.replica.is_some() || state.is_locked(vm))).then(|| self.old_copy_runs(vm)),
-                    );
+                    if held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm)) {
+                        notes.push(if runs { self.old_copy_runs(vm) } else { self.is_left_behind(vm) });
+                    }
                 }
                 VmRole::FailedOver
                     if record.replica.is_some() && record.promotion.is_none_or(|one| one.holder != me) =>
@@ -57,13 +60,26 @@ impl Failover {
 
     /// Stops the VM if that is decided. Its definition goes too: once the VM is back, it would start from older disks.
     async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.has_started_here(vm).await? {
+            return Ok(());
+        }
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        if must_give_way(&self.node.state(), vm) {
+        let runs = self.node.vms.vm(vm).is_some_and(|one| one.role == VmRole::Primary && one.state == VmState::Running);
+        if runs && must_give_way(&self.node.state(), vm) {
             self.set_lock(vm, true).await?;
-            self.stop_primary(vm).await?;
+            // Not `shut_down`, after which it would start again if the failover were cancelled.
+            let service = self.node.vms.service()?;
+            timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         self.set_old_copy_aside(vm).await
+    }
+
+    /// Whether a failover has started `vm` here. Then it is no old copy, even if somebody has defined it anew.
+    async fn has_started_here(&self, vm: VmId) -> Result<bool, Refusal> {
+        let Some(id) = held_promotion(&self.node.state().vm(vm), self.node.me) else { return Ok(false) };
+        let folders = self.replicas.folders(vm);
+        blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
     }
 
     /// Does nothing unless this node has an old copy of `vm` that is off.
@@ -95,6 +111,18 @@ impl Failover {
             code: "old_copy".to_owned(),
             message: format!("an old copy of it runs on {host}, although this site has no right to run it"),
             remedy: format!("save what you need of it, then stop it at this site: `landfall vm stop {vm}`"),
+        }
+    }
+
+    fn is_left_behind(&self, vm: VmId) -> Note {
+        let host = &self.node.name;
+        Note {
+            vm,
+            code: "old_copy".to_owned(),
+            message: format!("{host} still has an old definition of it, which must not start"),
+            remedy: format!(
+                "Landfall sets it aside; if this finding lasts, remove it on {host}: `virsh undefine {vm}`"
+            ),
         }
     }
 

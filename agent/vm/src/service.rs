@@ -69,7 +69,7 @@ pub trait VmService: Send + Sync + 'static {
     async fn start(&self, vm: VmId) -> Result<(), Refusal>;
 
     /// Keeps a VM from being started here, whoever asks and wherever its files come from, or gives it free again. It is
-    /// durable, and taken for VMs that are not here, too. One that runs is not stopped by it. One that is stopped while it
+    /// durable, and taken for VMs that are not here, too. One that runs is not stopped by it. One that is shut down while it
     /// is locked starts again when it is given free.
     ///
     /// What hands the right to run a VM to another cluster stands on this: a service without it takes part in no
@@ -119,7 +119,7 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Stops a VM.
+    /// Stops a VM. In a service that `defines_vms` it stays off when its lock goes: it may be an old copy.
     async fn stop(&self, vm: VmId) -> Result<(), Refusal>;
 
     /// Stops a VM whose data is still wanted: its guest is asked to shut down, and gets the time for it.

@@ -65,10 +65,11 @@ impl Hypervisors {
             *path = copy;
         }
         domain.run = self.next_number();
-        let left = Domain { is_running: false, has_migrated: true, run: self.next_number(), ..domain.clone() };
+        let before = self.hosts[from].domains[&vm].clone();
+        let left = Domain { is_running: false, has_migrated: true, run: self.next_number(), ..before };
         self.hosts[to].domains.insert(vm, domain);
         self.hosts[from].domains.remove(&vm);
-        self.hosts[from].domains.extend((leaves_definition && is_shared).then_some((vm, left)));
+        self.hosts[from].domains.extend(leaves_definition.then_some((vm, left)));
         self.number(vm).into_iter().for_each(|number| self.ledger.migrated(number, from, to));
         Ok(())
     }

@@ -139,6 +139,15 @@ impl Service {
         Err(Refusal::new(Class::Unreachable, "vm_service_unreachable", "the VM service does not answer"))
     }
 
+    async fn until_off(&self, vm: VmId) -> Result<(), Refusal> {
+        let run = self.with(|host| Ok(Some(host.domain(vm)?).filter(|one| one.is_running).map(|one| one.run)))?;
+        self.reach()?.ask_to_shut_down(self.host, vm);
+        while self.with(|host| Ok(Some(host.domain(vm)?.run) == run))? {
+            sleep(10 * CALL).await;
+        }
+        Ok(())
+    }
+
     fn with<T>(&self, work: impl FnOnce(&mut Host) -> Result<T, Refusal>) -> Result<T, Refusal> {
         work(&mut self.reach()?.hosts[self.host])
     }
@@ -280,7 +289,7 @@ impl VmService for Service {
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         sleep(CALL).await;
         match self.with(|host| Ok(host.domain(vm)?.role))? {
-            VmRole::Primary | VmRole::FailedOver => self.shut_down(vm).await,
+            VmRole::Primary | VmRole::FailedOver => self.until_off(vm).await,
             VmRole::Test | VmRole::Replica => {
                 self.reach().map(|mut all| all.switch_off(self.host, vm, Stopper::Landfall))
             }
@@ -288,16 +297,12 @@ impl VmService for Service {
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
-        let run = self.with(|host| {
-            let run = Some(host.domain(vm)?).filter(|domain| domain.is_running).map(|domain| domain.run);
-            host.stopped_for_lock.extend((run.is_some() && host.locked.contains(&vm)).then_some(vm));
-            Ok(run)
+        self.with(|host| {
+            let starts_again = host.domain(vm)?.is_running && host.locked.contains(&vm);
+            host.stopped_for_lock.extend(starts_again.then_some(vm));
+            Ok(())
         })?;
-        self.reach()?.ask_to_shut_down(self.host, vm);
-        while self.with(|host| Ok(Some(host.domain(vm)?.run) == run))? {
-            sleep(10 * CALL).await;
-        }
-        Ok(())
+        self.until_off(vm).await
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::Side;
+use landfall_proto::model::{PromotionId, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -30,9 +30,14 @@ impl Sighting {
 pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     let record = state.vm(vm);
     match record.replica {
-        Some(_) => !record.promotion.is_some_and(|promotion| promotion.holder == host && !promotion.state.is_over()),
+        Some(_) => held_promotion(&record, host).is_none(),
         None => state.is_locked(vm),
     }
+}
+
+/// The failover that gives `host` the right to run `vm`.
+pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
+    vm.promotion.filter(|promotion| promotion.holder == host && !promotion.state.is_over()).map(|one| one.id)
 }
 
 /// Whether a VM that `host` has as its own is what the VM left there when it went to another site. The host that makes a
@@ -83,7 +88,7 @@ pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Opt
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::{Root, UnixMillis};
-    use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionId, PromotionState};
+    use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionState};
 
     use super::*;
     use crate::decide::keep::copies::tests::replica;

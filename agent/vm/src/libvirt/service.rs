@@ -260,7 +260,7 @@ impl VmService for Libvirt {
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         if self.inner.catalog.get(vm)?.domain.role == VmRole::Primary {
-            return self.shut_down(vm).await;
+            return stopping::shut_down(&self.inner.instants, &self.inner.pacemaker, vm).await;
         }
         let stopped = self.inner.replicas.stop(vm).await;
         self.inner.follow(vm).await;
