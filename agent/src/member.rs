@@ -206,11 +206,10 @@ impl Membership {
         };
         renewal::know_the_time(&node);
         let control = parts_of(&node, &identity_files);
-        let Parts { replicas, senders, failover, .. } = control.clone();
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
-        let receiver = Receiver::new(node.clone(), replicas.clone(), confirmed.clone());
+        let receiver = Receiver::new(node.clone(), control.replicas.clone(), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &identity_files);
         membership.run(renewal::run(node.clone(), identity_files.clone()));
@@ -222,9 +221,9 @@ impl Membership {
         membership.watch_callers(&node, twins);
         membership.be_found(&node, gossip, view);
         membership.run(confirmed.run(node.clone()));
-        membership.hold_replicas(&node, replicas, receiver);
-        membership.act(&node, senders.run());
-        membership.act(&node, failover.run());
+        membership.hold_replicas(&node, membership.control.replicas.clone(), receiver);
+        membership.act(&node, membership.control.senders.clone().run());
+        membership.act(&node, membership.control.failover.clone().run());
         membership.act(&node, crate::site::run(membership.control.clone()));
         membership.listen(&node, &services);
         Ok(membership)

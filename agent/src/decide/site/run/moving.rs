@@ -183,7 +183,7 @@ impl Situation<'_> {
             RunStep::Protecting if there.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
                 let replica = vm.replica.filter(|replica| replica.handover.is_none())?;
                 let writing = Progress { node: node(replica.holder), ..self.at(row, RunStep::Writing) };
-                self.hand_over(row).or_else(|| self.to_own_images(row)).or_else(|| advance(row, writing, None))
+                self.hand_over(row).or_else(|| self.hand_to_own_images(row)).or_else(|| advance(row, writing, None))
             }
             RunStep::Writing => self.writing(row),
             // The other site releases only after this: a VM that was off must not start for a moment.
@@ -200,7 +200,7 @@ impl Situation<'_> {
     }
 
     /// The replica has left the host of the VM's images while that was down. If it cannot return, the VM gets new images.
-    fn to_own_images(&self, row: &RunVm) -> Option<Order> {
+    fn hand_to_own_images(&self, row: &RunVm) -> Option<Order> {
         let (host, replica) = (host_of_images(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
         let is_hopeless = self.has_passed(row.progress.since, SILENT_MINUTES) && !replica.in_sync.contains(&host);
         let is_due = host != replica.holder && !is_hopeless;
