@@ -37,7 +37,12 @@ pub fn each_seed<F: Future<Output = String> + 'static>(test: &str, few: u64, sce
     std::thread::scope(|scope| {
         let worker = || {
             while let Some(seed) = next() {
-                run(test, seed, &folder.join(seed.to_string()));
+                let ran = std::panic::catch_unwind(|| run(test, seed, &folder.join(seed.to_string())));
+                if let Err(failure) = ran {
+                    // One failure says enough, and the other workers begin no more seeds.
+                    *seeds.lock().unwrap() = 0..0;
+                    std::panic::resume_unwind(failure);
+                }
             }
         };
         let workers: Vec<_> = (0..processors).map(|_| scope.spawn(worker)).collect();

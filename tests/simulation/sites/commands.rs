@@ -68,7 +68,7 @@ const VERBS: &[Verb] = &[
 ];
 
 /// The time of a history as a date.
-fn date(time: Duration) -> Utc {
+pub fn date(time: Duration) -> Utc {
     Utc(UnixMillis(WALL_START.0 + time.as_millis() as u64))
 }
 

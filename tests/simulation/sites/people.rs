@@ -55,7 +55,9 @@ impl History {
 
     fn migrate(&self) -> Option<()> {
         let found = self.domain(true, |domain| domain.is_running)?;
-        let (to, leaves_definition) = (self.neighbour(found.host)?, !self.one_in(3));
+        let to = self.neighbour(found.host)?;
+        // A careful admin leaves no definition that would start from stale disks.
+        let leaves_definition = !self.one_in(3) && self.hypervisors().hosts[to].shares_storage;
         let flag = if leaves_definition { "" } else { "--undefinesource" };
         self.virsh(&found, "migrate", &format!("{} --live --persistent {flag}", self.world.nodes[to].name));
         let outcome = self.hypervisors().migrate(found.host, to, found.domain.definition.id, leaves_definition);

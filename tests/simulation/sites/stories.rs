@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::commands::date;
 use super::world::{SiteShape, cap};
 use super::{History, live};
 use crate::seeds::each_seed;
@@ -43,7 +44,7 @@ impl History {
 fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running() {
     let name =
         "sites::stories::a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running";
-    each_seed(name, 1, |seed| {
+    each_seed(name, 1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, since) = (history.host_of_db(), history.now() + A_WHILE / 2);
             let to = history.other_host(from);
@@ -53,6 +54,7 @@ fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts
             history.pass(A_WHILE).await;
             assert!(history.is_protected(DB, since));
         })
+        .await
     });
 }
 
@@ -61,7 +63,7 @@ fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it
     each_seed(
         "sites::stories::a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it",
         1,
-        |seed| {
+        |seed| async move {
             live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
                 let dead = history.host_of_db();
                 let (neighbour, name) = (history.other_host(dead), history.world.nodes[dead].name.clone());
@@ -83,28 +85,34 @@ fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it
                 let doctor = history.world.call(neighbour, "doctor").await.stdout;
                 assert!(doctor.contains(&format!("{name} still had an old definition")), "{doctor}");
             })
+            .await
         },
     );
 }
 
 #[test]
 fn a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it() {
-    each_seed("sites::stories::a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it", 1, |seed| {
-        live(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
-            history.lose_home().await;
-            let (from, db) = (history.host_of_db(), history.id(DB));
-            let to = history.other_host(from);
-            assert_eq!(history.hypervisors().migrate(from, to, db, false), Err("it is barred".to_owned()));
-            history.hypervisors().hosts[to].lose_bars();
-            history.hypervisors().migrate(from, to, db, false).unwrap();
-            history.world.kill_agent(from).await;
-            history.world.start_agent(from).await;
-            history.pass(A_WHILE).await;
-            assert_eq!(history.host_of_db(), to);
-            history.end().await;
-            assert_eq!(history.world.nodes[history.host_of_db()].site, 0);
-        })
-    });
+    each_seed(
+        "sites::stories::a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it",
+        1,
+        |seed| async move {
+            live(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
+                history.lose_home().await;
+                let (from, db) = (history.host_of_db(), history.id(DB));
+                let to = history.other_host(from);
+                assert_eq!(history.hypervisors().migrate(from, to, db, false), Err("it is barred".to_owned()));
+                history.hypervisors().hosts[to].lose_bars();
+                history.hypervisors().migrate(from, to, db, false).unwrap();
+                history.world.kill_agent(from).await;
+                history.world.start_agent(from).await;
+                history.pass(A_WHILE).await;
+                assert_eq!(history.host_of_db(), to);
+                history.end().await;
+                assert_eq!(history.world.nodes[history.host_of_db()].site, 0);
+            })
+            .await
+        },
+    );
 }
 
 #[test]
@@ -112,7 +120,7 @@ fn a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not
     each_seed(
         "sites::stories::a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not_know",
         1,
-        |seed| {
+        |seed| async move {
             live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
                 history.lose_home().await;
                 history.expect(1, &format!("site failback --to {} --yes", cap(2)), 0).await;
@@ -121,25 +129,95 @@ fn a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not
                 history.hypervisors().destroy(0, history.id(DB));
                 assert_eq!(history.hypervisors().start(0, history.id(DB)), Err("it is barred".to_owned()));
             })
+            .await
         },
     );
 }
 
 #[test]
 fn a_vm_returns_to_its_own_images_although_their_host_has_rebooted() {
-    each_seed("sites::stories::a_vm_returns_to_its_own_images_although_their_host_has_rebooted", 2, |seed| {
+    each_seed(
+        "sites::stories::a_vm_returns_to_its_own_images_although_their_host_has_rebooted",
+        2,
+        |seed| async move {
+            live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+                let (host, db) = (history.host_of_db(), history.id(DB));
+                let images = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
+                history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+                history.pass(A_WHILE).await;
+                history.world.power_off(&[host]).await;
+                history.pass(A_WHILE).await;
+                history.repair(1, true).await;
+                history.pass(A_WHILE).await;
+                history.expect(1, "site failback --yes", 0).await;
+                assert_eq!(history.host_of_db(), host);
+                assert_eq!(history.hypervisors().hosts[host].domains[&db].definition.disks, images);
+            })
+            .await
+        },
+    );
+}
+
+#[test]
+fn a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_a_migration() {
+    let name =
+        "sites::stories::a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_a_migration";
+    each_seed(name, 1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
-            let (host, db) = (history.host_of_db(), history.id(DB));
-            let images = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
-            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            let (from, db) = (history.host_of_db(), history.id(DB));
+            let to = history.other_host(from);
+            history.hypervisors().migrate(from, to, db, true).unwrap();
+            history.pass(Duration::from_secs(2)).await;
+            history.hypervisors().destroy(to, db);
             history.pass(A_WHILE).await;
-            history.world.power_off(&[host]).await;
+            let shown = history.expect(0, &format!("vm show {db}"), 0).await;
+            assert!(shown.contains("may have newer disks"), "{shown}");
+
+            let since = history.now();
+            history.hypervisors().undefine(from, db).unwrap();
             history.pass(A_WHILE).await;
-            history.repair(1, true).await;
-            history.pass(A_WHILE).await;
-            history.expect(1, "site failback --yes", 0).await;
-            assert_eq!(history.host_of_db(), host);
-            assert_eq!(history.hypervisors().hosts[host].domains[&db].definition.disks, images);
+            assert!(history.is_protected(DB, since));
         })
+        .await
+    });
+}
+
+#[test]
+fn an_old_copy_that_was_stopped_for_a_planned_failover_stays_off_when_that_is_cancelled() {
+    let name = "sites::stories::an_old_copy_that_was_stopped_for_a_planned_failover_stays_off_when_that_is_cancelled";
+    each_seed(name, 1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (old, db) = (history.host_of_db(), history.id(DB));
+            let host = history.other_host(old);
+            history.hypervisors().migrate(old, host, db, true).unwrap();
+            history.pass(A_WHILE).await;
+            history.world.kill_agent(old).await;
+            history.pass(A_WHILE).await;
+            let moved = history.type_at(host, &format!("failover planned {db} --yes --wait"), false).await;
+            assert_eq!(moved.code, Some(0), "{moved:?}");
+            history.hypervisors().start(old, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.world.start_agent(old).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, &format!("failover cancel {db} --yes --wait"), 0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.host_of_db(), host);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_restored_vm_runs_again_at_once() {
+    each_seed("sites::stories::a_restored_vm_runs_again_at_once", 1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, before) = (history.host_of_db(), date(history.now()));
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("vm restore db --before {before} --yes --no-wait"), 0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.host_of_db(), host);
+            assert_eq!(history.arrivals, 1, "it has not started from the point");
+        })
+        .await
     });
 }
