@@ -36,7 +36,7 @@ const fn seeded(seeds: &'static str, found: Found) -> Found {
 
 /// All of them, in the order of [`Bug::ALL`].
 pub fn table() -> Vec<Found> {
-    [of_the_cluster(), of_what_is_kept(), of_who_asks()].concat()
+    [of_the_cluster(), of_what_is_kept(), of_who_asks(), of_whole_sites()].concat()
 }
 
 #[rustfmt::skip]
@@ -137,5 +137,30 @@ fn of_who_asks() -> Vec<Found> {
         line(ForkMerged, "R4", Replica, "folder::trail::tests::a_tick_in_use_outlasts_its_trail_and_harms_no_later_point", "later points have lost their base"),
         line(RestoredWithoutPoint, "R15", Replica, "folder::trail::history_tests::a_restore_overwrites_only_what_a_point_has_and_only_with_the_point_that_was_chosen", "the write is lost"),
         line(HalfRestoredSent, "R4", Store, "state::restore::tests::a_restore_is_cancelled_until_its_first_write_and_nothing_half_written_runs_or_is_sent", "half written disks are sent"),
+    ]
+}
+
+/// A bug that a random history of simulated sites finds under `seeds`.
+const fn by_history(seeds: &'static str, bug: Bug, rule: &'static str, says: &'static str) -> Found {
+    seeded(seeds, line(bug, rule, Simulation, "sites::no_write_is_lost_and_no_vm_runs_twice", says))
+}
+
+#[rustfmt::skip]
+fn of_whole_sites() -> Vec<Found> {
+    vec![
+        by_history("2..3", LeavingVmNotBarred, "R18", "starts, although its host could know"),
+        by_history("35..36", ReleasedBeforeLastWrites, "R15", "does not start with what it wrote"),
+        by_history("1..2", LastDifferencesNotWritten, "R15", "does not start with what it wrote"),
+        by_history("20..21", OldCopyNotStopped, "R18", "the advice does not end at a protected VM"),
+        by_history("28..29", BranchNotAnnounced, "R18", "starts, although its host could know"),
+        by_history("12..13", CancelDropsWrites, "R15", "are lost"),
+        by_history("17..18", RestoreSkipsDisk, "R15", "does not start with what it wrote"),
+        seeded("1", line(RestoredVmStaysOff, "R9", Simulation, "sites::stories::a_restored_vm_runs_again_at_once", "the database runs on []")),
+        by_history("0..1", SenderStaysWithDefinition, "R18", "does not say that web runs on"),
+        by_history("10..11", OffReadWhileItRuns, "R18", "is torn"),
+        by_history("38..39", BeforeIgnored, "R16", "later than the time of"),
+        by_history("35..36", MovedVmStaysOff, "R9", "although no person has stopped it"),
+        seeded("1", line(OffAssumed, "R18", Simulation, "sites::stories::a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running", "right: Some(3)")),
+        by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
     ]
 }
