@@ -200,9 +200,7 @@ pub(super) async fn blockers(parts: &Parts, state: &State, row: &RunVm, to: &Fqd
     }
     // The run stops an old copy that runs.
     found.blockers.retain(|blocker| blocker.code != "primary_runs");
-    let named = format!("{}: ", row.name);
-    let unnamed = found.blockers.iter_mut().filter(|blocker| !blocker.message.starts_with(&named));
-    unnamed.for_each(|blocker| blocker.message.insert_str(0, &named));
+    found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     found
 }
 
