@@ -33,6 +33,7 @@ pub mod places;
 mod prepare;
 mod progress;
 pub mod record;
+mod roles;
 pub mod room;
 pub mod session;
 mod slices;

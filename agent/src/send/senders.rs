@@ -1,4 +1,4 @@
-//! The VMs that this node sends: claiming and releasing the role, and one [`Sender`] for each.
+//! The VMs that this node sends, and one [`Sender`] for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
-use landfall_proto::model::{Command, Frequency, Primary, VmSpec};
+use landfall_proto::model::{Frequency, Primary, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::State;
 use parking_lot::Mutex;
@@ -20,11 +20,10 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
-use crate::decide::send::sender::{self, Step};
 use crate::node::Node;
 use crate::node::changes::Changes;
+use crate::node::question;
 use crate::node::targets::control_target;
-use crate::node::{question, sightings};
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
 use crate::send::limits::Limits;
@@ -37,7 +36,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::vm::PassedOver;
 
 /// How often roles are checked although no change was reported.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long another node may take to report what it has sent of a VM.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
@@ -134,76 +133,6 @@ impl Senders {
 
     pub(crate) fn end_step(&self, vm: VmId) {
         self.claiming.lock().remove(&vm);
-    }
-
-    /// Commits changes of this node's roles, each VM in its own task: a commit may take as long as a failover.
-    fn reconcile_roles(&self, state: &State) {
-        let now = self.node.outside.clock.now();
-        let view = self.node.view.borrow().clone();
-        for primary in state.primaries.values() {
-            let vm = primary.vm.id;
-            let Some(here) = self.node.vms.here(vm) else { continue };
-            // Only a hint: the owner replaces it by its own judgement before it commits.
-            let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
-            let Some(step) = sender::next(primary, self.node.me, here, silent, now) else { continue };
-            if !self.claiming.lock().insert(vm) {
-                continue;
-            }
-            let down_after = state.resolved_settings().node_down_after;
-            let otherwise = sender::overruled(primary, self.node.me, here, down_after, now).filter(|_| silent);
-            let (this, primary) = (self.clone(), primary.clone());
-            self.node.tasks.spawn(async move {
-                this.reconcile_role(&primary, step, otherwise).await;
-                this.claiming.lock().remove(&vm);
-            });
-        }
-    }
-
-    /// Commits this node's `step` in sending a VM, or `otherwise` if the owner does not consider the present sender
-    /// down.
-    async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
-        let (vm, name) = (primary.vm.id, &primary.vm.name);
-        if step == Step::Release && self.keeps_role(primary).await {
-            return;
-        }
-        let commit = |step| {
-            let command = match step {
-                Step::Claim { down } => {
-                    Command::ClaimSender { vm, member: self.node.me, epoch: primary.sender_epoch, down }
-                }
-                Step::Release => Command::ReleaseSender { vm, member: self.node.me },
-            };
-            self.node.proposer.commit(command)
-        };
-        let committed = match (commit(step).await, otherwise) {
-            (Err(refusal), Some(otherwise)) if Code::of(&refusal) == Some(Code::SenderNotDown) => {
-                commit(otherwise).await
-            }
-            (committed, _) => committed,
-        };
-        match committed {
-            Ok(_) => {
-                let sends = self.node.state().primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node.me));
-                let message = match step {
-                    Step::Claim { .. } if sends => format!("this node sends {name} now"),
-                    Step::Claim { .. } => format!("{name} is on this node and also on the node that sends it"),
-                    Step::Release => format!("{name} is no longer on this node: the node gives up its sender role"),
-                };
-                self.node.events.record(Happening::info("sender_role", message).vm(vm).node(&self.node.name));
-            }
-            Err(refusal) => tracing::info!(%vm, ?step, %refusal, "sender role not committed"),
-        }
-    }
-
-    /// Whether this node goes on sending a VM of which it has only the definition. It gives way to a rival that runs the
-    /// VM. An agent of 0.3 is a rival for a mere definition, and what runs after a release is an old copy.
-    async fn keeps_role(&self, primary: &Primary) -> bool {
-        let vm = primary.vm.id;
-        if primary.sender != Some(self.node.me) || self.node.vms.here(vm) == Some(None) {
-            return false;
-        }
-        let runs_on = sightings::recent(&self.node, CHECK_INTERVAL).await.of(vm).runs_on;
-        self.node.state().vm(vm).is_released() || !runs_on.iter().any(|host| primary.rivals.contains(host))
     }
 
     /// Starts the senders that this node should run, and ends the others.
