@@ -54,7 +54,6 @@ pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
     let arrived = noticed(second, &vm, VmState::Running).await;
     assert_eq!(disk(&left), disk(&arrived));
     assert!(left.fault.is_none(), "nothing in a report says that another host runs the VM: {left:?}");
-    assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
 
     // An image file has QEMU's lock. A volume has none, so the agent must learn that the VM may run elsewhere.
     match first.instant(vm.id, HOLD, &Asked::default()).await {
@@ -70,6 +69,8 @@ pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
     assert!(instant.has_migrated && instant.frozen.consistency == Consistency::Off);
     first.thaw(instant.id()).await.unwrap();
     hosts.start(SECOND, &vm).unwrap();
+    // Only now: after a start that has failed, libvirt no longer says that the VM has migrated.
+    assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
 
     hosts.migrate(SECOND, FIRST, &vm, OldDefinition::Goes).unwrap();
     noticed(first, &vm, VmState::Running).await;
