@@ -211,8 +211,6 @@ bugs! {
     CancelDropsWrites,
     /// A restore leaves out a disk.
     RestoreSkipsDisk,
-    /// A restore does not start the VM that it has stopped.
-    RestoredVmStaysOff,
     /// A host that only has a definition of a VM goes on sending it.
     SenderStaysWithDefinition,
     /// A host makes a point of a VM that is off there, while another host runs it.

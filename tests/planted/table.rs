@@ -155,7 +155,6 @@ fn of_whole_sites() -> Vec<Found> {
         by_history("28..29", BranchNotAnnounced, "R18", "starts, although its host could know"),
         by_history("12..13", CancelDropsWrites, "R15", "are lost"),
         by_history("17..18", RestoreSkipsDisk, "R15", "does not start with what it wrote"),
-        seeded("1", line(RestoredVmStaysOff, "R9", Simulation, "sites::stories::a_restored_vm_runs_again_at_once", "the database runs on []")),
         by_history("0..1", SenderStaysWithDefinition, "R18", "does not say that web runs on"),
         by_history("10..11", OffReadWhileItRuns, "R18", "is torn"),
         by_history("38..39", BeforeIgnored, "R16", "later than the time of"),

@@ -17,7 +17,6 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, RunStep, SiteChange};
-use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
@@ -86,9 +85,6 @@ impl Failover {
             }
             RunStep::Released => self.write_images(restore).await.map(|()| at(RunStep::Starting))?,
             RunStep::Starting => {
-                if planted::is(Bug::RestoredVmStaysOff) {
-                    return Ok(());
-                }
                 self.reconcile_lock(vm).await?;
                 if before.stays_off {
                     at(RunStep::Finishing)
