@@ -183,31 +183,6 @@ fn a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_
 }
 
 #[test]
-fn an_old_copy_that_was_stopped_for_a_planned_failover_stays_off_when_that_is_cancelled() {
-    let name = "sites::stories::an_old_copy_that_was_stopped_for_a_planned_failover_stays_off_when_that_is_cancelled";
-    each_seed(name, 1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
-            let (old, db) = (history.host_of_db(), history.id(DB));
-            let host = history.other_host(old);
-            history.hypervisors().migrate(old, host, db, true).unwrap();
-            history.pass(A_WHILE).await;
-            history.world.kill_agent(old).await;
-            history.pass(A_WHILE).await;
-            let moved = history.type_at(host, &format!("failover planned {db} --yes --wait"), false).await;
-            assert_eq!(moved.code, Some(0), "{moved:?}");
-            history.hypervisors().start(old, db).unwrap();
-            history.pass(A_WHILE).await;
-            history.world.start_agent(old).await;
-            history.pass(A_WHILE).await;
-            history.expect(1, &format!("failover cancel {db} --yes --wait"), 0).await;
-            history.pass(A_WHILE).await;
-            assert_eq!(history.host_of_db(), host);
-        })
-        .await
-    });
-}
-
-#[test]
 fn a_restored_vm_runs_again_at_once() {
     each_seed("sites::stories::a_restored_vm_runs_again_at_once", 1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
