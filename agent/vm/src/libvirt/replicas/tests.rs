@@ -369,7 +369,7 @@ async fn a_lock_holds_whoever_asks(site: &Site) {
     assert_eq!(site.state(VM).await, "running");
     replicas.stop(id(VM)).await.unwrap();
     let refused = node.run(&["start", VM]).await.unwrap_err().said;
-    assert!(refused.contains("another cluster has the right to run this VM"), "{refused}");
+    assert!(refused.contains("this VM is failed over, and must stay on its host"), "{refused}");
     assert_eq!(replicas.start(id(VM)).await.unwrap_err().code, "vm_locked");
     replicas.lock(id(VM), false).await.unwrap();
     replicas.start(id(VM)).await.unwrap();
