@@ -83,7 +83,8 @@ fn a_second_failover_inherits_home_and_its_old_copy_only_from_the_vms_own_site()
     let said = vec![Provenance { vm: it(), home: Some(cap('s')), old_copies: vec![old] }];
     assert!(!bench.state.is_new_provenance(&cap('s'), &said[0]));
     bench.ok(site(SiteChange::Provenances(Form, cap('p'), said)));
-    assert_eq!((bench.state.home_of(it()), old_sites(&bench)), (None, vec![]));
+    assert_eq!(bench.state.home_of(it()), None);
+    assert_eq!(old_sites(&bench), [cap('s')], "the site of the replica notifies the old copy too");
     fail_over(&mut bench, 2);
     assert_eq!((bench.state.home_of(it()), old_sites(&bench)), (Some(&cap('s')), vec![cap('s')]));
     bench.ok(history(HistoryStep::Rehome(cap('s'))));
