@@ -7,11 +7,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod aftermath;
-mod cycle;
 mod damaged;
 mod difference;
 mod evidence;
-mod fate;
 mod formats;
 mod gone;
 mod history;

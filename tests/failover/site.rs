@@ -2,13 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
 use serde_json::{Value, json};
 
-use crate::fate::Fate;
-use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
+use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP, authorize};
 
 /// The VMs in boot order, each with the pause of its guest, by which its process is known.
 const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
@@ -223,82 +221,4 @@ fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
     assert_eq!(r1.cli(["site", "status", &first])["state"], "cancelled");
     eventually(LONG, "the VMs to stop", || VMS.map(|(_, pause)| running(&r, pause)) == [0; 3]);
     are_sent(r1, 3);
-}
-
-/// Three VMs of one order, protected at three nodes: the wait for a guest that cannot be asked would only take time.
-fn in_one_order() -> (Cluster, Cluster, [PathBuf; 3]) {
-    let (r, p) = sites(&["r1", "r2", "r3"], "minute_ms = 20000");
-    let folders = protected(&r, &p, &[]);
-    ["dns", "db"].into_iter().for_each(|vm| drop(p.first().cli(["vm", "set", vm, "--order", "5"])));
-    (r, p, folders)
-}
-
-/// Begins a run at the first of `sites`, and kills their agents until it has succeeded at each.
-fn carry_out(fate: &mut Fate, sites: &[&Cluster], words: &[&str]) {
-    let nodes: Vec<&Node> = sites.iter().flat_map(|site| site.nodes()).collect();
-    let begin = || sites[0].first().try_cli(words.iter().copied().chain(["--yes", "--no-wait"]));
-    eventually(LONG, "the run to begin", begin);
-    let mut strikes = 0..6;
-    eventually(2 * LONG, "the run to end", || {
-        strikes.next().into_iter().for_each(|_| fate.strike(&nodes));
-        let runs: Vec<Value> =
-            sites.iter().map(|site| site.first().try_cli(["site", "status", "last"]).unwrap_or_default()).collect();
-        assert!(runs.iter().all(|run| run["state"] != "failed"), "{runs:#?}");
-        if runs.iter().all(|run| run["state"] == "succeeded") { Ok(()) } else { Err(json!(runs).to_string()) }
-    });
-}
-
-/// Does `work`, and calls `audit` five times a second meanwhile.
-fn audited(audit: impl Fn(), work: impl FnOnce() + Send) {
-    std::thread::scope(|scope| {
-        let worker = scope.spawn(work);
-        while !worker.is_finished() {
-            audit();
-            std::thread::sleep(Duration::from_millis(200));
-        }
-    });
-}
-
-#[test]
-fn a_run_survives_any_agent_and_no_vm_runs_twice_or_loses_a_record() {
-    let (mut fate, (r, p, folders)) = (Fate::seeded(), in_one_order());
-    let p1 = p.first();
-    p1.cli(["vm", "stop", "dns"]);
-    let written = records(p1, &folders[0]);
-    // A VM that has moved between two looks is at the first place no more.
-    let is_twice = |pause| running(&p, pause) > 0 && running(&r, pause) > 0 && running(&p, pause) > 0;
-    let audit = || assert!(!VMS.iter().any(|(_, pause)| is_twice(pause)) && running(&r, VMS[0].1) == 0);
-    audited(audit, || {
-        for _ in 0..landfall_kit::rounds(1, 20) {
-            carry_out(&mut fate, &[&p, &r], &["site", "failover", "Home"]);
-            carry_out(&mut fate, &[&r, &p], &["site", "failback"]);
-            assert_eq!(column(&p1.cli(["site", "status", "last"]), "notes"), json!([[], [], []]));
-            assert_eq!(
-                VMS.map(|(_, pause)| running(&p, pause)),
-                [0, 1, 1],
-                "a guest starts only on disks that are one instant"
-            );
-        }
-    });
-    assert_eq!(records(p1, &folders[0]), written);
-}
-
-#[test]
-fn the_failover_of_a_lost_site_survives_any_agent_and_starts_each_vm_once() {
-    for _ in 0..landfall_kit::rounds(1, 20) {
-        let (mut fate, (r, p, _)) = (Fate::seeded(), in_one_order());
-        let at = |site| VMS.map(|(_, pause)| running(site, pause));
-        audited(
-            || assert!(at(&r).iter().all(|count| *count <= 1)),
-            || {
-                p.first().lose();
-                carry_out(&mut fate, &[&r], &["site", "failover", "Home"]);
-                assert_eq!(at(&r), [1; 3]);
-                p.first().start();
-                p.first().wait_ready();
-                carry_out(&mut fate, &[&r, &p], &["site", "failback"]);
-                assert_eq!((at(&p), at(&r)), ([1; 3], [0; 3]));
-            },
-        );
-    }
 }

@@ -26,12 +26,6 @@ pub const DISKS_BYTES: u64 = (20 << 20) + 3 * 512;
 /// The disks and their sizes.
 const DISKS: [(&str, u64); 2] = [("vda", 16 << 20), ("vdb", (4 << 20) + 3 * 512)];
 
-/// The bytes of each disk that the guest writes.
-pub fn guest_range() -> std::ops::Range<usize> {
-    let [from, length] = [GUEST_OFFSET, GUEST_LENGTH].map(|number| number.parse::<usize>().expect("a number"));
-    from..from + length
-}
-
 /// A node whose change sets are due at once.
 pub fn quick(node: &str) -> NodeSpec {
     let mut spec = NodeSpec::new(node);
