@@ -1,17 +1,24 @@
 //! Asks every host of the site which VMs it runs. People migrate and start VMs, so no record says where one runs (R18).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::Member;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use landfall_vm::service::VmState;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Node, sight, vm_list};
 use crate::decide::failover::hosts::Sighting;
+use crate::gossip::view::Seen;
+
+/// The code of the refusal to send a VM that may have newer disks on another host.
+pub const TWO_DEFINITIONS: &str = "two_definitions";
 
 /// How long a host may take to list its VMs. After that it counts as silent.
 const DEADLINE: Duration = Duration::from_millis(1_500);
@@ -34,14 +41,38 @@ impl Round {
     }
 }
 
-/// The last round.
+/// What this host has seen of the others.
 #[derive(Clone, Debug, Default)]
-pub struct Sightings(Arc<Mutex<Option<Arc<Round>>>>);
+pub struct Sightings {
+    last_round: Arc<Mutex<Option<Arc<Round>>>>,
+    /// For each VM that this agent has seen running here: the hosts that cannot have run it since.
+    in_sight: Arc<parking_lot::Mutex<BTreeMap<VmId, BTreeSet<MemberId>>>>,
+}
+
+/// Records which hosts have stayed in sight since each VM last ran here. Such a host would have claimed a VM that it ran.
+pub fn record_hosts_in_sight(node: &Node, state: &State) {
+    let reports_vms = |seen: &Seen| {
+        seen.live && !seen.stops && seen.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
+    };
+    let reporting: BTreeSet<MemberId> =
+        node.view.borrow().iter().filter(|(_, seen)| reports_vms(seen)).map(|(host, _)| *host).collect();
+    let mut in_sight = node.sightings.in_sight.lock();
+    for (vm, hosts) in in_sight.iter_mut() {
+        let has_claimed =
+            |host: &MemberId| state.primaries.get(vm).is_some_and(|primary| primary.rivals.contains(host));
+        hosts.retain(|host| reporting.contains(host) && !has_claimed(host));
+    }
+    let Some(reports) = node.vms.vms() else { return };
+    let running = reports.iter().filter(|report| report.state == VmState::Running);
+    in_sight.extend(running.map(|report| (report.vm.id, reporting.clone())));
+    let here: BTreeSet<VmId> = reports.iter().map(|report| report.vm.id).collect();
+    in_sight.retain(|vm, _| here.contains(vm));
+}
 
 /// A round that has begun at most `age` ago.
 pub async fn recent(node: &Node, age: Duration) -> Arc<Round> {
     let asked_at = Instant::now();
-    let mut last = node.sightings.0.lock().await;
+    let mut last = node.sightings.last_round.lock().await;
     if let Some(round) = last.as_ref() {
         if round.begun + age > asked_at {
             return Arc::clone(round);
@@ -102,6 +133,27 @@ pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(),
     let Some(host) = other(&round.of(vm).off_on) else { return Ok(()) };
     Err(busy(format!("may have newer disks on {host}, where it is off"))
         .remedy(format!("start the VM, or remove its old definition on {}: `virsh undefine {vm}`", node.name)))
+}
+
+/// Refuses a VM that is off here, if another host has it too and may have run it unseen.
+pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
+    let state = node.state();
+    let in_sight = node.sightings.in_sight.lock().get(&vm).cloned().unwrap_or_default();
+    let is_unseen = |member: &&Member| !member.witness && member.id != node.me && !in_sight.contains(&member.id);
+    let unseen: Vec<&Member> = state.members.values().filter(is_unseen).collect();
+    if unseen.is_empty() {
+        return Ok(());
+    }
+    let off_on = recent(node, age).await.of(vm).off_on;
+    let Some(other) = unseen.into_iter().find(|member| off_on.contains(&member.id)) else { return Ok(()) };
+    let message = format!(
+        "the VM is off, and defined on {} and on {}: either host may have the newer disks",
+        node.name, other.node
+    );
+    let remedy = format!(
+        "start it on the host that has run it last, or remove the other host's definition: `virsh undefine {vm}`"
+    );
+    Err(Refusal::new(Class::Refused, TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }
 
 /// What a plan says of the hosts of this site that do not answer.

@@ -22,8 +22,8 @@ use tokio::task::AbortHandle;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::node::Node;
 use crate::node::changes::Changes;
-use crate::node::question;
 use crate::node::targets::control_target;
+use crate::node::{question, sightings};
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
 use crate::send::limits::Limits;
@@ -109,6 +109,7 @@ impl Senders {
             self.transfers.set_limit(settings.maximum_active_transfers);
             self.copies.set_limit(settings.maximum_initial_copies);
             self.limits.update(&state, self.node.outside.clock.as_ref());
+            sightings::record_hosts_in_sight(&self.node, &state);
             self.reconcile_roles(&state);
             self.reconcile_senders(&state);
             self.reconcile_shapes(&state);
@@ -377,6 +378,11 @@ impl Senders {
     pub async fn locate(&self, primary: &Primary) -> Result<Location, Refusal> {
         let broker = self.broker(&self.node.state(), &primary.to)?;
         broker.locate(primary.vm.id, broker.position(), BROKER_DEADLINE).await
+    }
+
+    /// Asks the CAP `to` where a replica is that it has just made.
+    pub(crate) async fn locate_at(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
+        self.broker(&self.node.state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }
 
     /// Notifies a primary's CAP that the relationship is over.

@@ -238,6 +238,9 @@ impl Sender {
         if begun.1.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
             sightings::refuse_migrated(&self.node, vm.id, RECENT).await?;
         }
+        if begun.1.may_be_outdated {
+            sightings::refuse_second_definition(&self.node, vm.id, RECENT).await?;
+        }
         Ok(begun)
     }
 

@@ -83,11 +83,22 @@ pub struct Instant {
     /// Whether the VM is off here only because it has migrated to another host. It may still run there.
     #[serde(default)]
     pub has_migrated: bool,
+    /// Whether another host's definition of the VM may have newer disks. These are not known to be shared, and the VM is
+    /// off for another reason than its lock.
+    #[serde(default)]
+    pub may_be_outdated: bool,
 }
 
 impl From<Frozen> for Instant {
     fn from(frozen: Frozen) -> Self {
-        Self { frozen, views: Vec::new(), not_at_rest: None, at_rest_micros: 0, has_migrated: false }
+        Self {
+            frozen,
+            views: Vec::new(),
+            not_at_rest: None,
+            at_rest_micros: 0,
+            has_migrated: false,
+            may_be_outdated: false,
+        }
     }
 }
 

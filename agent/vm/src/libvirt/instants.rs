@@ -17,7 +17,7 @@ use super::host::{DomainState, Host};
 use super::image::DiskImage;
 use super::job::{Begun, Job, Running};
 use super::last_writes::Shutdown;
-use super::off::{Off, is_off};
+use super::off::{Off, is_off, may_be_outdated};
 use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns};
 use super::untouched::Untouched;
@@ -240,9 +240,10 @@ impl Instants {
                 let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
                 let images = found.iter().map(|found| found.image.clone()).collect();
                 let has_migrated = seen.state.ends_with("(migrated)");
+                let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
                 let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
                 let instant = Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views);
-                (Held::Off(Box::new(off)), Instant { has_migrated, ..instant }, 0)
+                (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
             };
         // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
         if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))

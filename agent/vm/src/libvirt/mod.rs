@@ -39,6 +39,7 @@ mod pacemaker;
 pub mod replicas;
 mod scratch;
 mod service;
+mod shared_storage;
 mod shells;
 mod signs;
 mod sizes;

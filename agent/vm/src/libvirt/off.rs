@@ -29,11 +29,14 @@ use super::image::DiskImage;
 use super::last_writes::LAST;
 use super::layers::has_writer;
 use super::marks::Recorded;
+use super::replicas::is_stopped_for_lock;
+use super::shared_storage;
 use super::sockets::socket_name;
 use super::untouched::{Stamps, Untouched};
 use super::virsh::ASK;
 use crate::aside::aside;
 use crate::instant::{Asked, Mark, View};
+use crate::retired::REPLICAS;
 use crate::service::Image;
 
 /// How long it may take until it answers.
@@ -266,6 +269,16 @@ impl Off {
 /// Whether the VM that was `seen` is read from its images.
 pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
     seen.domain.run.is_none() || (seen.state.starts_with("paused") && is_let_go(written_to(found)).await)
+}
+
+/// [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) of a VM that is off.
+pub(super) async fn may_be_outdated(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<bool, Refusal> {
+    let replicas = host.private.join(REPLICAS);
+    let images: Vec<_> = found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
+    crate::aside::blocking(move || {
+        Ok(!is_stopped_for_lock(&replicas, vm) && !images.iter().all(|image| shared_storage::has(image)))
+    })
+    .await
 }
 
 fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {

@@ -383,5 +383,10 @@ pub(super) fn is_locked(folder: &Path, vm: VmId) -> bool {
     Hook::new(Path::new("/"), folder.join(LOCKS)).is_locked(vm)
 }
 
+/// Whether that service has shut `vm` down for its lock.
+pub(super) fn is_stopped_for_lock(folder: &Path, vm: VmId) -> bool {
+    Hook::new(Path::new("/"), folder.join(LOCKS)).stopped_file(vm).exists()
+}
+
 #[cfg(test)]
 mod tests;

@@ -191,7 +191,8 @@ impl Pacemaker {
     /// `vm` is about to be set aside. It is not defined again, also while what is given lasts.
     pub(super) async fn retire(&self, vm: VmId) -> Result<MutexGuard<'_, Remembered>, Refusal> {
         let turn = self.turn.lock().await;
-        if let Some(resource) = self.resource(vm).await {
+        // If Pacemaker runs the VM on another host, this one has only a definition that was left behind.
+        if let Some(resource) = self.resource(vm).await.filter(|resource| !resource.is_elsewhere) {
             if !resource.is_disabled {
                 resource.enable(false).await?;
             }
