@@ -133,6 +133,16 @@ pub(super) fn kept_beside(folder: &Path) -> Vec<PathBuf> {
     names_in(beside).into_iter().filter(kept).map(|name| beside.join(name)).collect()
 }
 
+/// Refuses if a folder cannot be listed that may have a branch of the replica in `folder`.
+pub(super) fn refuse_unlistable(folder: &Path) -> Result<(), Refusal> {
+    let list = |folder: &Path| {
+        let listed = fs::read_dir(folder).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
+        listed.map_err(|error| fault("list", folder, &error))
+    };
+    list(durable::folder_of(folder))?;
+    kept_beside(folder).iter().try_for_each(|kept| list(kept))
+}
+
 /// Every branch of the replica in `folder`, wherever it is.
 pub fn all_of(folder: &Path) -> Vec<PromotionId> {
     let beside = kept_beside(folder);

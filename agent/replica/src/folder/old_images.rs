@@ -352,6 +352,7 @@ impl OldImages {
     /// Reads the branch back in the folder where it has stayed when a copy took the replica's place. If it is in none, it
     /// was discarded or has expired.
     fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
+        branch::refuse_unlistable(durable::folder_of(&self.file))?;
         let kept = branch::kept_beside(durable::folder_of(&self.file));
         let mut branches = kept.iter().flat_map(|folder| branch::described_in(folder));
         let Some(held) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };

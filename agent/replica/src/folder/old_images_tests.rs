@@ -140,6 +140,17 @@ fn an_image_is_written_again_after_a_crash_and_never_if_it_has_changed() {
 }
 
 #[test]
+fn a_folder_that_cannot_be_listed_is_not_taken_for_a_discarded_branch() {
+    let Some(mut home) = Home::new() else { return };
+    home.leave();
+    home.take_copy();
+    let kept = branch::kept_beside(home.store.folder()).remove(0);
+    fs::remove_dir_all(&kept).unwrap();
+    std::os::unix::fs::symlink("/unmounted", &kept).unwrap();
+    assert!(home.refused().message.contains("list"));
+}
+
+#[test]
 fn an_image_is_written_after_a_copy_has_replaced_the_replica_unless_its_branch_is_damaged() {
     for is_damaged in [false, true] {
         let Some(mut home) = Home::new() else { return };
