@@ -28,7 +28,7 @@ impl Replicas {
     async fn branch_at_rest(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
         let branch = self.branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
         let replica = self.history(vm).await?;
-        let host = host(&self.node, uses(&self.node, vm).await).await;
+        let host = host(&self.node, uses(&self.node, vm).await).await?;
         blocking(move || {
             branch.files.iter().try_for_each(|file| refuse_used(file, &host.uses, |by| matches!(by, User::Vm(..))))?;
             Ok((branch, replica, host))

@@ -50,7 +50,10 @@ impl Failover {
         // Before anything else, in every state: this node may have come back with the VM.
         self.set_lock(vm, true).await?;
         match departure.state {
-            DepartureState::Preparing => self.prepare(vm, &departure, &primary).await,
+            DepartureState::Preparing => match self.senders.refuse_paused(vm) {
+                Ok(()) => self.prepare(vm, &departure, &primary).await,
+                Err(paused) => self.give_up_departure(vm, &departure, paused).await,
+            },
             state => {
                 let step = match state {
                     DepartureState::Departed(_) => Step::Departed,
@@ -73,6 +76,17 @@ impl Failover {
                 }
             }
         }
+    }
+
+    /// Takes back a planned failover that cannot end, so that the VM does not stay off. A run takes all its VMs back.
+    async fn give_up_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
+        if self.node.state().site.run_of(vm).is_some() {
+            return Err(why);
+        }
+        self.commit(vm, FailoverStep::Recall { id: departure.id }).await?;
+        let message = format!("the planned failover of VM {vm} is cancelled, because {}", why.message);
+        self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
+        Ok(())
     }
 
     /// Refuses with what keeps the VM from running where it has gone, so that this cluster shows it, too.
@@ -115,7 +129,7 @@ impl Failover {
                 }
                 let state = self.node.state();
                 let is_sender = state.primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node.me));
-                if state.vm(vm).departure != Some(departure) || !is_sender {
+                if state.vm(vm).departure != Some(departure) || !is_sender || self.senders.refuse_paused(vm).is_err() {
                     return None;
                 }
                 sleep(CHECK_INTERVAL).await;

@@ -45,9 +45,9 @@ pub(super) async fn uses_of_others(node: &Node, vm: VmId) -> Uses {
 }
 
 /// What is known of this host when a run ends.
-pub(super) async fn host(node: &Node, uses: Uses) -> Host {
-    let own_disks: &[&str] = if node.vms.defines_vms().await == Ok(true) { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
-    Host { uses, own_disks }
+pub(super) async fn host(node: &Node, uses: Uses) -> Result<Host, Refusal> {
+    let own_disks: &[&str] = if node.vms.defines_vms().await? { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
+    Ok(Host { uses, own_disks })
 }
 
 impl Failover {
@@ -58,7 +58,7 @@ impl Failover {
         id: PromotionId,
         end: End,
     ) -> Result<Option<Refusal>, Refusal> {
-        let host = host(&self.node, uses(&self.node, replica.vm.id).await).await;
+        let host = host(&self.node, uses(&self.node, replica.vm.id).await).await?;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
         self.replicas.record(replica.vm.id, replica.epoch, &store);
@@ -67,7 +67,7 @@ impl Failover {
 
     /// Ends the failovers whose VM is gone from this node.
     pub(super) async fn close_failovers(&self, replica: &Replica, end: End, uses: Uses) -> Result<(), Refusal> {
-        let (vm, host) = (replica.vm.id, host(&self.node, uses).await);
+        let (vm, host) = (replica.vm.id, host(&self.node, uses).await?);
         let is_surprise = !matches!(end, End::GaveWay);
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;

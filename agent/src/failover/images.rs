@@ -40,7 +40,7 @@ impl Failover {
             }
             let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
             // No VM was registered, so none uses its files.
-            let host = host(&self.node, Ok(Vec::new())).await;
+            let host = host(&self.node, Ok(Vec::new())).await?;
             blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
             if let Err(refusal) = self.repair(run, store, known).await {
                 let mut states = self.node.consensus.watch_state();

@@ -60,6 +60,11 @@ impl Failover {
         }
     }
 
+    /// Whether this node has given `vm` free. That starts a VM which an earlier move has stopped.
+    pub fn has_unlocked(&self, vm: VmId) -> bool {
+        self.locks.0.lock().get(&vm) == Some(&false)
+    }
+
     pub(super) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;

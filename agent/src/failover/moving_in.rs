@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{HistoryStep, PointName, PromotionId, Replica};
 use landfall_replica::folder::RunFolder;
 use landfall_vm::launching::is_disk_of_guest;
@@ -46,6 +47,12 @@ impl Failover {
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         blocking(move || {
             let folder = store.begin_run(id, point, false)?;
+            let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
+            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
+            if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
+                // The point would have that disk, and the VM would start with it again.
+                return Err(unusable(format!("its disk '{disk}' was detached since the failover")));
+            }
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
             let images = images.filter(|image| !excluded.contains(&image.target));
             let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;

@@ -116,7 +116,12 @@ impl Failover {
         self.settled.lock().retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
         let is_settled = |run: &Wanted| self.settled.lock().contains(&(run.id, run.completed));
         let (settled, open): (Vec<Wanted>, Vec<Wanted>) = wanted.into_iter().partition(is_settled);
-        settled.iter().for_each(|run| self.show(run));
+        // A VM has one step and one fault. Those of its own move or restore count more than those of its test.
+        let is_busy = |vm: VmId| {
+            let record = state.vm(vm);
+            record.is_leaving_or_branched() || record.returning.is_some() || state.site.restore_of(vm).is_some()
+        };
+        settled.iter().filter(|run| !(run.test && is_busy(run.replica.vm.id))).for_each(|run| self.show(run));
         let (tests, failovers) = open.into_iter().partition(|run| run.test);
         self.bring_all_up(failovers);
         tests
@@ -208,16 +213,17 @@ impl Failover {
         Ok(())
     }
 
-    /// Whether this node has started the VM of a failover, in any boot.
-    pub(super) async fn was_started(&self, run: &Wanted) -> Result<bool, Refusal> {
-        let (folders, id) = (self.replicas.folders(run.replica.vm.id), run.id);
+    /// Whether this node has started `vm` for the failover `id`, in any boot.
+    pub(super) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+        let folders = self.replicas.folders(vm);
         blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
     }
 
     /// Whether the VM of a failover has been started here, and runs on another host now. Before its first start, this
     /// waits for the end of the old copies at this site.
     async fn has_migrated(&self, run: &Wanted) -> Result<bool, Refusal> {
-        let (vm, was_started) = (run.replica.vm.id, self.was_started(run).await?);
+        let vm = run.replica.vm.id;
+        let was_started = self.was_started(vm, run.id).await?;
         // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
         if !was_started && self.node.state().lineage(vm).is_none() {
             return Ok(false);

@@ -11,7 +11,6 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, PromotionId};
-use landfall_replica::folder::run;
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
@@ -21,10 +20,13 @@ use tokio::time::{Instant, timeout};
 use super::Failover;
 use super::runs::silent;
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
-use crate::node::blocking::blocking;
 
 /// When this agent has set the old definition of a VM aside.
 pub(super) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
+
+fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
+    Note { vm, code: "old_copy".to_owned(), message, remedy }
+}
 
 impl Failover {
     pub(super) fn reconcile_strays(&self, state: &State) {
@@ -60,7 +62,10 @@ impl Failover {
 
     /// Stops the VM if that is decided. Its definition goes too: once the VM is back, it would start from older disks.
     async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
-        if self.has_started_here(vm).await? {
+        // A VM that a failover has started here is no old copy, even if somebody has defined it anew.
+        if let Some(id) = held_promotion(&self.node.state().vm(vm), self.node.me)
+            && self.was_started(vm, id).await?
+        {
             return Ok(());
         }
         // The probe brings this node's state up to date.
@@ -73,13 +78,6 @@ impl Failover {
             timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         self.set_old_copy_aside(vm).await
-    }
-
-    /// Whether a failover has started `vm` here. Then it is no old copy, even if somebody has defined it anew.
-    async fn has_started_here(&self, vm: VmId) -> Result<bool, Refusal> {
-        let Some(id) = held_promotion(&self.node.state().vm(vm), self.node.me) else { return Ok(false) };
-        let folders = self.replicas.folders(vm);
-        blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
     }
 
     /// Does nothing unless this node has an old copy of `vm` that is off.
@@ -105,37 +103,23 @@ impl Failover {
     }
 
     fn old_copy_runs(&self, vm: VmId) -> Note {
-        let host = &self.node.name;
-        Note {
-            vm,
-            code: "old_copy".to_owned(),
-            message: format!("an old copy of it runs on {host}, although this site has no right to run it"),
-            remedy: format!("save what you need of it, then stop it at this site: `landfall vm stop {vm}`"),
-        }
+        let message =
+            format!("an old copy of it runs on {}, although this site has no right to run it", self.node.name);
+        old_copy(vm, message, format!("save what you need of it, then stop it at this site: `landfall vm stop {vm}`"))
     }
 
     fn is_left_behind(&self, vm: VmId) -> Note {
         let host = &self.node.name;
-        Note {
-            vm,
-            code: "old_copy".to_owned(),
-            message: format!("{host} still has an old definition of it, which must not start"),
-            remedy: format!(
-                "Landfall sets it aside; if this finding lasts, remove it on {host}: `virsh undefine {vm}`"
-            ),
-        }
+        let remedy =
+            format!("Landfall sets it aside; if this finding lasts, remove it on {host}: `virsh undefine {vm}`");
+        old_copy(vm, format!("{host} still has an old definition of it, which must not start"), remedy)
     }
 
     fn was_set_aside(&self, vm: VmId) -> Note {
         let host = &self.node.name;
-        Note {
-            vm,
-            code: "old_copy".to_owned(),
-            message: format!(
-                "{host} still had an old definition of it, which is now barred and set aside; its images stay"
-            ),
-            remedy: "no action is needed; this finding ends after a day".to_owned(),
-        }
+        let message =
+            format!("{host} still had an old definition of it, which is now barred and set aside; its images stay");
+        old_copy(vm, message, "no action is needed; this finding ends after a day".to_owned())
     }
 
     fn runs_unrecorded(&self, state: &State, report: &VmReport) -> Note {

@@ -24,7 +24,7 @@ impl Failover {
         let service = self.node.vms.service()?;
         self.stop(service.as_ref(), vm).await?;
         // The VM may have migrated. That host stops it, and its images must not move before.
-        if self.was_started(run).await? {
+        if self.was_started(vm, id).await? {
             sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
         self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;

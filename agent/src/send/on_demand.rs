@@ -6,13 +6,14 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{Label, Primary};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::record::PointContent;
 use super::senders::Senders;
 use super::{Sender, SenderState};
+use crate::decide::failover::paused;
 use crate::decide::keep::dating::name_of;
 use crate::node::rewind;
 
@@ -57,6 +58,13 @@ impl Sender {
 }
 
 impl Senders {
+    /// Refuses a VM whose replication is paused at either site, as far as its sender has learned that.
+    pub(crate) fn refuse_paused(&self, vm: VmId) -> Result<(), Refusal> {
+        self.node().state().primaries.get(&vm).and_then(paused).map_or(Ok(()), Err)?;
+        let fault = self.figures(vm).and_then(|figures| figures.fault);
+        fault.filter(|fault| Code::of(fault) == Some(Code::PausedAtReplica)).map_or(Ok(()), Err)
+    }
+
     /// Takes a point of `vm` now, and waits until it is acknowledged.
     pub(crate) async fn point_now(&self, vm: VmId, application: bool) -> Result<Taken, Refusal> {
         let not_sent = |why: &str| {

@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::large::{AT_A_TIME, scaled};
+use super::signs::confirm_off;
 use super::{ask_node, ask_peer, commit, rerouting, starting, steps};
 use crate::decide::keep::dating;
 use crate::decide::site::run::repeating::may_go_back;
@@ -213,7 +214,9 @@ impl<'p> Driver<'p> {
                 });
             }
         }
-        join_all(asks).await.into_iter().flatten().collect()
+        let mut signs = join_all(asks).await.into_iter().flatten().collect();
+        confirm_off(&self.parts.node, run, &mut signs).await;
+        signs
     }
 
     /// Returns the VM that the order was about.
@@ -261,6 +264,10 @@ impl<'p> Driver<'p> {
                     // A home that was founded again has no old copy.
                     let given_up = resolving::ask_to_give_up(self.parts, state, vm).await;
                     given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+                    // Nor has a site that has ended the replication while the VM ran at home again.
+                    if run.arrives && !rerouting::prospect(self.parts, state, vm, &run.peer).await?.has_old_copy {
+                        Box::pin(rerouting::place(self.parts, state, vm, &run.peer)).await?;
+                    }
                 }
                 (row, (row.progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id })))
             }

@@ -16,14 +16,14 @@ use landfall_store::state::VmRecord;
 use super::arriving::{own_half, within_a_frame};
 use super::homeward::{self, Homeward};
 use super::large::{self, for_request, in_turns, scaled};
-use super::rerouting::{self, Prospect};
 use super::starting::{self, Selection};
-use super::{ask_peer, is_new_enough, protecting};
+use super::{ask_peer, is_new_enough, protecting, rerouting};
 use crate::decide::site;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
 use crate::node::{question, sightings};
 use crate::vms::actions::failover;
+use crate::vms::actions::old_copy::Prospect;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::census;
 

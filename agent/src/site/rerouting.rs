@@ -7,12 +7,12 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::NO_PRIMARY;
 
 use super::ask_peer;
 use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
 use crate::node::levels::known_everywhere;
 use crate::node::question;
+use crate::vms::actions::old_copy::Prospect;
 use crate::vms::actions::{placing, resolving};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
@@ -21,20 +21,10 @@ use crate::vms::status::places;
 /// How long the other site may take: it asks the node that has the old copy.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// What a site says to keeping the replica of a VM that is not sent to it.
-pub(super) struct Prospect {
-    /// Whether it has an old copy, which becomes the replica.
-    pub(super) has_old_copy: bool,
-    pub(super) blockers: Vec<Refusal>,
-}
-
 /// Asks `to` to keep the replica instead of its `old` copy; with `check` only whether it would.
 async fn ask(parts: &Parts, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
     let asked = question::reverse(vm, old.back, old.parent, check);
-    let mut blockers = ask_peer(&parts.node, &old.site, &asked, DEADLINE).await?;
-    let has_old_copy = blockers.iter().all(|one| one.code != NO_PRIMARY);
-    blockers.retain(|one| one.code != NO_PRIMARY);
-    Ok(Prospect { has_old_copy, blockers })
+    ask_peer(&parts.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
 }
 
 pub(super) async fn prospect(parts: &Parts, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {

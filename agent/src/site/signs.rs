@@ -1,5 +1,6 @@
 //! What this node sees of the VMs of a run, and asking their guests whether they have booted.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -15,8 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{minutes, screens};
 use crate::decide::failover::network::planned;
+use crate::decide::failover::paused;
 use crate::decide::site::run::node_of;
 use crate::failover::test_vm;
+use crate::node::{Node, sightings};
 use crate::vms::parts::Parts;
 
 /// How often a guest is asked.
@@ -41,14 +44,38 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     };
     let (guest, unaddressed) =
         row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
+    let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
+    let may_start_again = is_about_to_stop && !parts.failover.has_unlocked(vm);
+    let running = parts.node.vms.vms().map(|reports| reports.iter().any(runs));
+    let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
+    let pause = state.primaries.get(&vm).and_then(paused).filter(|_| !run.arrives);
+    let not_sending = pause.or(sender.and_then(|sender| sender.fault));
     Signs {
         step: figures.step,
-        running: parts.node.vms.vms().map(|reports| reports.iter().any(runs)),
-        is_sent: sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some() && sender.fault.is_none()),
+        running: running.filter(|running| *running || !may_start_again),
+        is_sent: has_point && not_sending.is_none(),
         // A restore waits for its sender itself, and words what holds that up.
-        fault: unaddressed.or(figures.fault).or(sender.filter(|_| run.goal != Goal::Restore).and_then(|one| one.fault)),
+        fault: unaddressed.or(figures.fault).or(not_sending.filter(|_| run.goal != Goal::Restore)),
         guest,
         ..parts.failover.home_signs(vm)
+    }
+}
+
+/// Corrects the `signs` of VMs that seem to be off before they leave: they may have just migrated, or started (R18).
+pub(super) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
+    let would_stay_off = |row: &&RunVm| match row.progress.step {
+        RunStep::Prepared => true,
+        RunStep::Stopping => row.progress.stays_off,
+        _ => false,
+    };
+    let seems_off = |vm: &VmId| signs.get(vm).is_some_and(|signs| signs.running == Some(false));
+    let doubtful: Vec<VmId> = run.vms.iter().filter(would_stay_off).map(|row| row.vm).filter(seems_off).collect();
+    if run.arrives || doubtful.is_empty() || planted::is(Bug::MovedVmStaysOff) {
+        return;
+    }
+    let round = sightings::recent(node, Duration::ZERO).await;
+    for vm in doubtful.into_iter().filter(|vm| !round.of(*vm).runs_on.is_empty()) {
+        signs.entry(vm).and_modify(|signs| signs.running = Some(true));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The other half of a reversal, at the site that a VM has left: its primary becomes a replica.
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
-use landfall_proto::model::{Answer, FailoverStep, Outcome, PromotionId, Return, Side};
+use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionId, PromotionState, Return, Side};
 use landfall_proto::{Code, Refusal};
 
 use super::replica::first_assignment;
@@ -20,6 +20,10 @@ impl State {
         let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
         // The refusals are read at the other cluster.
         let here = self.named();
+        if let Some(promotion) = self.promotions.get(&vm) {
+            blockers.push(self.failed_over_too(vm, promotion));
+            return blockers;
+        }
         let Some(primary) = self.primaries.get(&vm) else {
             let message = format!("VM {vm} is not a primary of {here}");
             let remedy = format!("`landfall site failback {vm}` where it runs sends it here as a first copy");
@@ -49,6 +53,18 @@ impl State {
         }
         blockers.extend(Self::room(self.replicas.len(), limits::REPLICAS, "replicas").err());
         blockers
+    }
+
+    /// This site has started the VM from an older point while the other one has failed it over.
+    fn failed_over_too(&self, vm: VmId, promotion: &Promotion) -> Refusal {
+        let here = self.named();
+        let command = match promotion.state {
+            PromotionState::Running => format!("landfall failover complete {vm}"),
+            _ => format!("landfall failover reverse {vm} --wait"),
+        };
+        let remedy =
+            format!("run `{command}` at {here}; `landfall status` there then leads to the choice between them");
+        refused("branched", format!("VM {vm} is failed over at {here} too, so it has two versions"), &remedy)
     }
 
     /// Whether the right to run went over with the promotion `id`, or was given up for it.

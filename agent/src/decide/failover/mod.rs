@@ -12,8 +12,8 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
 use landfall_proto::model::{
-    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Promotion, PromotionId, Replica, RunStep, SiteRun,
-    VmSpec,
+    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId, Replica, RunStep,
+    SiteRun, VmSpec,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -76,6 +76,13 @@ pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a)
     notes.into_iter().filter(is_obstacle).map(move |Note { code, message, remedy, .. }| {
         Refusal::new(Class::Refused, &code, format!("{}: {message}", vm.name)).field("vm").remedy(remedy)
     })
+}
+
+/// The obstacle to a move or a restore of a VM that is paused at its own site: its last changes would not be sent.
+pub fn paused(primary: &Primary) -> Option<Refusal> {
+    let VmSpec { id, name, .. } = &primary.vm;
+    let refusal = || Refusal::new(Class::Refused, "paused", format!("the replication of {name} is paused")).field("vm");
+    primary.paused.map(|_| refusal().remedy(format!("resume it first: `landfall vm resume {id}`")))
 }
 
 /// What failing over to `chosen` gives up, `now` by the wall clock in milliseconds.

@@ -120,6 +120,7 @@ impl Failover {
     pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
         let (state, report, folder) = (self.node.state(), self.own_report(vm).await?, self.senders.folder(vm));
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        self.senders.refuse_paused(vm)?;
         let notes = self.node.vms.service()?.obstacles(vm).await?;
         obstacles(&primary.vm, notes).next().map_or(Ok(()), Err)?;
         if let Some(present) = blocking(move || Ok(Record::read(&folder).and_then(|one| one.acknowledged))).await? {

@@ -72,6 +72,8 @@ impl Failover {
             RunStep::Waiting => {
                 let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
                 self.plan_restore(vm, &disks).await?;
+                // The VM is stopped only once the other site has shown that it takes a point.
+                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
                 let stays_off = self.own_report(vm).await?.state != VmState::Running;
                 Progress { stays_off, ..at(RunStep::Stopping) }
             }
@@ -146,9 +148,13 @@ impl Failover {
     async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
         let vm = restore.vm();
         self.set_lock(vm, true).await?;
+        self.senders.refuse_paused(vm)?;
         self.stop_primary(vm).await?;
         let (target, wanted) = self.while_wanted(restore, self.target(restore)).await?;
-        self.fault(vm, None);
+        // A fault that lasts must stay in sight, or the restore would never be given up.
+        if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
+            self.fault(vm, None);
+        }
         let (report, taken) = self.last_point(restore).await?;
         let disks = images::differing(&restore.primary, &report, &taken.content, &wanted)?;
         let text = format!("before the restore to point {} (run {})", target.sequence, restore.number);

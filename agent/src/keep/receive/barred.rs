@@ -1,6 +1,5 @@
 //! Why a replica that is received here accepts no data.
 
-use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -47,11 +46,12 @@ pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
             replica.primary, replica.storage, replica.trust_group
         ))
     });
-    stopped.or_else(|| replica.paused.map(|since| paused(replica, since)))
+    stopped.or_else(|| paused(replica))
 }
 
-fn paused(replica: &Replica, since: UnixMillis) -> Refusal {
-    let message = format!("{} is paused at the replica since {}", replica.vm.name, Utc::from(since));
-    Refusal::new(Class::Refused, Code::PausedAtReplica.word(), message)
-        .remedy(format!("to continue, run `landfall vm resume {}` in the replica's cluster", replica.vm.id))
+/// Why the replica accepts nothing, if it is paused.
+pub(crate) fn paused(replica: &Replica) -> Option<Refusal> {
+    let message = format!("{} is paused at the replica since {}", replica.vm.name, Utc::from(replica.paused?));
+    let remedy = format!("to continue, run `landfall vm resume {}` in the replica's cluster", replica.vm.id);
+    Some(Refusal::new(Class::Refused, Code::PausedAtReplica.word(), message).remedy(remedy))
 }

@@ -3,7 +3,7 @@
 //! A session is admitted only by the node that the committed state names, at its assignment, and only from a primary
 //! that the authorization table allows; each change set is checked against both again before it is acknowledged.
 
-mod barred;
+pub(crate) mod barred;
 mod fetch;
 mod landing;
 mod refusing;

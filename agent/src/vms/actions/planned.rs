@@ -7,10 +7,10 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::decide::failover::obstacles;
+use crate::decide::failover::{obstacles, paused};
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
-use crate::node::{notes, sightings};
+use crate::node::{notes, question, sightings};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
@@ -49,6 +49,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         let refusal = Refusal::new(Class::Refused, "not_replicating", message).field("vm");
         blockers.push(refusal.remedy("`landfall vm show VM` shows the reasons"));
     }
+    blockers.extend(paused(primary));
     if let Some(rival) = state.vm(vm).rival {
         let message = format!("{} runs a branch of {}", rival.from, primary.vm.name);
         let refusal = Refusal::new(Class::Refused, "branched", message).field("vm");
@@ -73,8 +74,13 @@ pub(crate) async fn prepare_there(
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }
-    let (notes, there, silence) =
-        tokio::join!(sender_notes(node, primary), ask_there(node, state, primary), sightings::silence(node));
+    let (notes, fault, there, silence) = tokio::join!(
+        sender_notes(node, primary),
+        sender_fault(parts, primary),
+        ask_there(node, state, primary),
+        sightings::silence(node)
+    );
+    blockers.extend(fault.filter(|fault| fault.code == sightings::TWO_DEFINITIONS));
     plan.warnings.extend(silence);
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));
@@ -85,6 +91,15 @@ pub(crate) async fn prepare_there(
             plan.warnings.push(message);
         }
         There::Runs | There::Off | There::Untold => {}
+    }
+}
+
+/// Why the VM's node does not send it, if that node answers.
+async fn sender_fault(parts: &Parts, primary: &Primary) -> Option<Refusal> {
+    let (node, vm) = (&parts.node, primary.vm.id);
+    match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true))? {
+        sender if sender == node.me => parts.senders.figures(vm)?.fault,
+        sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender?.fault,
     }
 }
 

@@ -12,7 +12,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::{FormerOptions, check_start};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::placing;
+use super::{old_copy, placing};
 use crate::cluster::owner::farewells;
 use crate::decide::cluster::farewell::{PeerNotice, REPLICA_LEFT};
 use crate::decide::send::disk_size::needs_a_person;
@@ -116,7 +116,12 @@ pub(crate) async fn begin(
     let id = local.vm.id;
     let replicated = without(&local.vm, &request.exclude)?;
     let images = places::images(parts, host, id).await;
-    let placed = placing::place(parts, request, &replicated, &images).await?;
+    let placed = match placing::place(parts, request, &replicated, &images).await {
+        Err(refusal) if refusal.code == "is_primary_here" => {
+            old_copy::take_as_replica(parts, id, &request.to).await?.ok_or(refusal)?
+        }
+        placed => placed?,
+    };
     let formats = Since(placing::formats(state.level, &replicated, &images));
     let command = Command::Enable {
         vm: Box::new(replicated),

@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::failover::not_running;
+use crate::keep::receive::barred;
 use crate::node::question;
 use crate::node::sightings;
 use crate::vms::parts::Parts;
@@ -142,7 +143,8 @@ pub async fn obstacle(parts: &Parts, state: &State, replica: &Replica) -> Option
 async fn replica_runs(parts: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
-        return obstacle(parts, state, replica).await.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
+        let kept_by = obstacle(parts, state, replica).await.or_else(|| barred::paused(replica));
+        return kept_by.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
     let Ok(Some(figures)) = run_figures(parts, state, promotion.holder, vm).await else {
         return ControlAnswer::Runs(None);

@@ -116,6 +116,10 @@ impl Situation<'_> {
                 let percent = self.there(row).and_then(|there| there.percent);
                 advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
             }
+            // Somebody has started it just before it was barred.
+            RunStep::Stopping if row.progress.stays_off && signs.running == Some(true) => {
+                advance(row, Progress { stays_off: false, ..row.progress.clone() }, None)
+            }
             RunStep::Stopping if Step::of(&signs.step) == Some(Step::Held) => {
                 advance(row, self.at(row, RunStep::Stopped), None)
             }

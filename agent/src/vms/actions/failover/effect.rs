@@ -8,6 +8,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
+use crate::decide::failover::paused;
 use crate::failover::test_vm;
 use crate::failover::there::{There, ask_there};
 use crate::node::peers::first_answer;
@@ -121,7 +122,7 @@ async fn runs_there(parts: &Parts, state: &State, vm: VmId, id: PromotionId) -> 
     let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
     let Some(departure) = departure else {
         let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);
-        return Err(match there().await {
+        return Err(match paused(primary).map_or(there().await, There::Kept) {
             There::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
             _ => Refusal::new(Class::Failed, "taken_back", message)
                 .remedy(format!("`landfall event tail` at {} shows the reason", primary.to)),

@@ -1,0 +1,71 @@
+//! Replicating a VM to a site that still has an old copy of it. That copy becomes the replica.
+
+use std::time::Duration;
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::message::broker::Location;
+use landfall_proto::model::OldCopy;
+use landfall_proto::{Code, Refusal};
+use landfall_store::state::NO_PRIMARY;
+use tokio::time::{Instant, sleep};
+
+use crate::node::{Node, peers, question};
+use crate::vms::parts::Parts;
+
+/// How long the other site may take to bar an old copy that is off, and to give up its right to run it.
+const YIELD_DEADLINE: Duration = Duration::from_secs(10);
+/// How often it is asked meanwhile.
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a site says to keeping the replica of a VM that is not sent to it.
+pub(crate) struct Prospect {
+    /// Whether it has an old copy, which becomes the replica.
+    pub(crate) has_old_copy: bool,
+    pub(crate) blockers: Vec<Refusal>,
+}
+
+impl Prospect {
+    /// By the `blockers` with which that site has answered.
+    pub(crate) fn of(mut blockers: Vec<Refusal>) -> Self {
+        let has_old_copy = blockers.iter().all(|one| one.code != NO_PRIMARY);
+        blockers.retain(|one| one.code != NO_PRIMARY);
+        Self { has_old_copy, blockers }
+    }
+}
+
+/// Has `to` make the replica of an adopted `vm` of its old copy. `None` if that site has no old copy.
+pub(super) async fn take_as_replica(parts: &Parts, vm: VmId, to: &Fqdn) -> Result<Option<Location>, Refusal> {
+    let state = parts.node.state();
+    let Some(old) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
+    let deadline = Instant::now() + YIELD_DEADLINE;
+    loop {
+        let Prospect { has_old_copy, blockers } = ask_to_keep(&parts.node, vm, &old).await?;
+        match blockers.into_iter().next() {
+            _ if !has_old_copy => return Ok(None),
+            None => return parts.senders.locate_at(to, vm).await.map(Some),
+            Some(blocker) if Code::of(&blocker) == Some(Code::NotYielded) && Instant::now() < deadline => {
+                sleep(ASK_INTERVAL).await;
+            }
+            Some(blocker) => return Err(with_remedy(blocker, vm, to)),
+        }
+    }
+}
+
+async fn ask_to_keep(node: &Node, vm: VmId, old: &OldCopy) -> Result<Prospect, Refusal> {
+    let state = node.state();
+    let peer = state.peers.get(&old.site).ok_or_else(|| Refusal::not_found("peer", old.site.as_str()))?;
+    let asked = question::reverse(vm, old.back, old.parent, false);
+    Ok(Prospect::of(peers::first_answer(node, peer, &asked).await??))
+}
+
+/// The other site advises a choice at this one, but an adopted VM has no failover to choose here.
+fn with_remedy(blocker: Refusal, vm: VmId, to: &Fqdn) -> Refusal {
+    let must_be_chosen = blocker.code == "primary_runs" || Code::of(&blocker) == Some(Code::NotYielded);
+    let blocker = Refusal { message: format!("at {to}: {}", blocker.message), ..blocker };
+    if !must_be_chosen {
+        return blocker;
+    }
+    blocker.remedy(format!(
+        "stop its old copy with `landfall failover resolve {vm} --keep there --wait` at {to}, then repeat this command"
+    ))
+}
