@@ -4,6 +4,7 @@ use landfall_replica::evidence::IN_USE;
 use landfall_vm::service::{Terms, VmRole, VmState};
 use landfall_vm::site::Reservation;
 
+use super::instants::begin;
 use super::{FIRST, Hosts, OldDefinition, SECOND, Vm, defined, is_refused, is_reported, noticed};
 
 pub async fn a_lock_bars_every_start(hosts: &dyn Hosts) {
@@ -46,6 +47,9 @@ pub async fn a_lock_stops_nothing(hosts: &dyn Hosts, vm: &Vm) {
 
     service.shut_down(vm.id).await.unwrap();
     is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+    let instant = begin(service, vm).await;
+    assert!(!instant.may_be_outdated, "it has run here until it was barred everywhere");
+    service.thaw(instant.id()).await.unwrap();
     service.lock(vm.id, false).await.unwrap();
     assert_ne!(is_reported(service, vm.id, VmRole::Primary, VmState::Running).await.run, before.run);
 

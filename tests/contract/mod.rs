@@ -48,6 +48,8 @@ pub trait Hosts {
     fn reach(&self, host: usize, socket: &Path) -> PathBuf;
     /// Whether its disks are files, which QEMU locks.
     fn locks_images(&self) -> bool;
+    /// Whether a service can tell that both hosts see the same files, as on NFS.
+    fn is_storage_known_to_be_shared(&self) -> bool;
     fn define(&self, host: usize, name: &str) -> Vm;
     fn start(&self, host: usize, vm: &Vm) -> Result<(), String>;
     fn destroy(&self, host: usize, vm: &Vm);

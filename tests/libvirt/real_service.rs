@@ -60,6 +60,10 @@ impl<'a> Real<'a> {
 }
 
 impl Hosts for Real<'_> {
+    fn is_storage_known_to_be_shared(&self) -> bool {
+        false
+    }
+
     fn locks_images(&self) -> bool {
         true
     }

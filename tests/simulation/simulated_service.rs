@@ -33,6 +33,10 @@ impl Simulated {
 }
 
 impl Hosts for Simulated {
+    fn is_storage_known_to_be_shared(&self) -> bool {
+        true
+    }
+
     fn locks_images(&self) -> bool {
         false
     }

@@ -28,12 +28,12 @@ impl History<'_> {
         let mut written = Vec::new();
         for (vm, copy) in running {
             for (target, image) in &copy.disks {
-                if self.one_in(4) {
+                if self.random.one_in(4) {
                     continue;
                 }
                 let number = self.ledger.next_write();
                 assert!(number < STRIPE / BLOCK, "a stripe has no block for this write");
-                let at = self.below(image.bytes as usize / STRIPE) * STRIPE + number * BLOCK;
+                let at = self.random.below(image.bytes as usize / STRIPE) * STRIPE + number * BLOCK;
                 let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == SECOND));
                 let command = format!("qemu-io -d {device} \"write -f -P {} {at} {BLOCK}\"", pattern(number));
                 let begun_at = self.now();
@@ -69,18 +69,18 @@ impl History<'_> {
 
     /// Draws a change and makes it; false if it makes no sense now.
     pub(super) fn change(&mut self) -> bool {
-        let side = self.below(2);
-        let kind = self.below(14);
+        let side = self.random.below(2);
+        let kind = self.random.below(14);
         match kind {
             0 => self.up() == [true; 2] && self.lose(side),
             1 | 2 => self.revive(side),
             12 | 13 => self.forget_old_copy(side),
-            3 => self.up()[side] && self.create(side, None, !self.one_in(4)),
+            3 => self.up()[side] && self.create(side, None, !self.random.one_in(4)),
             _ => {
-                let Some((vm, copy)) = self.one_of(self.undisturbed()) else { return false };
+                let Some((vm, copy)) = self.random.one_of(self.undisturbed()) else { return false };
                 match kind {
                     4 | 5 => self.clone_of(vm, &copy),
-                    6 => self.one_in(2) && self.delete(vm, &copy),
+                    6 => self.random.one_in(2) && self.delete(vm, &copy),
                     7 | 8 => !copy.disks.contains_key(SECOND) && self.attach(vm, &copy, None),
                     9 | 10 => self.move_disk(vm, &copy),
                     _ => self.grow(vm, &copy),
@@ -129,7 +129,7 @@ impl History<'_> {
     /// The power is back. Mostly libvirt starts what ran, before any agent does.
     pub(super) fn revive(&mut self, side: usize) -> bool {
         let Some(mut ran) = self.lost[side].take() else { return false };
-        ran.retain(|(host, name)| !self.one_in(4) && self.world.host(*host).try_virsh(&["start", name]).is_ok());
+        ran.retain(|(host, name)| !self.random.one_in(4) && self.world.host(*host).try_virsh(&["start", name]).is_ok());
         self.world.clusters[side].start_agents();
         self.world.clusters[side].wait_formed();
         self.repaired_at = self.now();
@@ -143,9 +143,9 @@ impl History<'_> {
             return false;
         }
         let name = format!("vm{}", self.vms.len());
-        let number = base.map(|(host, _)| host).or(self.one_of(self.world.hosts_of(side))).unwrap();
+        let number = base.map(|(host, _)| host).or(self.random.one_of(self.world.hosts_of(side))).unwrap();
         let mut images = vec![("vda", self.image(number, base.map(|(_, file)| file)))];
-        if self.one_in(2) {
+        if self.random.one_in(2) {
             images.push((SECOND, self.image(number, None)));
         }
         let host = self.world.host(number);
@@ -155,7 +155,7 @@ impl History<'_> {
         host.virsh(&["define", path(&file)]);
         host.virsh(&["start", &name]);
         self.record(&format!("{name} is created on {} with {images:?}, over {base:?}", host.name()));
-        let is_excluded = images.len() == 2 && self.one_in(2);
+        let is_excluded = images.len() == 2 && self.random.one_in(2);
         let disks: Disks = images.into_iter().map(|(target, (_, content))| (target.to_owned(), content)).collect();
         let mut vm = Vm { name: name.clone(), home: side, keeper: side, ..Vm::default() };
         vm.second.hold(side, disks.get(SECOND).cloned());
@@ -198,7 +198,7 @@ impl History<'_> {
         self.seal(copy.host, base);
         self.vms[vm].is_template = true;
         self.record(&format!("{} becomes a template", self.vms[vm].name));
-        self.create(self.world.side_of(copy.host), Some((copy.host, base)), !self.one_in(4))
+        self.create(self.world.side_of(copy.host), Some((copy.host, base)), !self.random.one_in(4))
     }
 
     /// Its images stay.
@@ -230,7 +230,7 @@ impl History<'_> {
             let is_plain = vm.is_forked && vm.keeper != side && !vm.second.is_excluded() && !vm.is_template;
             is_plain && !vm.may_return && vm.running[side].is_none() && self.phases.of(side, &vm.name) == "branched"
         };
-        let Some(name) = self.one_of(self.vms.iter().filter(is_it)).map(|vm| vm.name.clone()) else {
+        let Some(name) = self.random.one_of(self.vms.iter().filter(is_it)).map(|vm| vm.name.clone()) else {
             return false;
         };
         for host in self.world.hosts_of(side).filter(|_| !self.is_homecoming) {
@@ -271,7 +271,7 @@ impl History<'_> {
         let is_plain = |vm: usize| !self.vms[vm].second.is_excluded();
         let has_room =
             |(other, to): &(usize, Running)| to.host == copy.host && !to.disks.contains_key(SECOND) && is_plain(*other);
-        let to = self.one_of(self.undisturbed().into_iter().filter(has_room));
+        let to = self.random.one_of(self.undisturbed().into_iter().filter(has_room));
         let (Some(image), Some((other, to)), true) = (copy.disks.get(SECOND), to, is_plain(vm)) else { return false };
         let host = self.world.host(copy.host);
         let content = self.ledger.disks_on(vm, copy.host)[SECOND].clone();
@@ -288,7 +288,7 @@ impl History<'_> {
     }
 
     fn grow(&mut self, vm: usize, copy: &Running) -> bool {
-        let (target, image) = self.one_of(&copy.disks).unwrap();
+        let (target, image) = self.random.one_of(&copy.disks).unwrap();
         // QEMU cannot enlarge a device.
         if Kind::of(&image.file) == Kind::Block {
             return false;

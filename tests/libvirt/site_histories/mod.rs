@@ -111,22 +111,8 @@ impl Drop for History<'_> {
 }
 
 impl History<'_> {
-    fn below(&self, bound: usize) -> usize {
-        (u64::from_le_bytes(self.random.bytes()) % bound.max(1) as u64) as usize
-    }
-
     fn aside(&self, bound: usize) -> usize {
-        (u64::from_le_bytes(self.second_random.bytes()) % bound as u64) as usize
-    }
-
-    fn one_in(&self, count: usize) -> bool {
-        self.below(count) == 0
-    }
-
-    fn one_of<T>(&self, all: impl IntoIterator<Item = T>) -> Option<T> {
-        let all: Vec<T> = all.into_iter().collect();
-        let drawn = self.below(all.len());
-        all.into_iter().nth(drawn)
+        self.second_random.below(bound)
     }
 
     fn record(&mut self, step: &str) {
@@ -216,7 +202,7 @@ impl History<'_> {
 
     fn step(&mut self) {
         self.write();
-        if self.one_in(4) {
+        if self.random.one_in(4) {
             self.arrive();
         }
         if self.is_whole && self.aside(4) == 0 {
@@ -225,7 +211,7 @@ impl History<'_> {
         if self.is_whole && self.aside(5) == 0 {
             self.rewind();
         }
-        while !(if self.one_in(3) { self.change() } else { self.command() }) {}
+        while !(if self.random.one_in(3) { self.change() } else { self.command() }) {}
         self.come_to_rest();
     }
 }
@@ -262,7 +248,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
             history.step();
         }
         // Not earlier, since it takes the failback out of the rest of the history.
-        if (2 * FEW_STEPS..steps).contains(&step) && history.one_in(6) {
+        if (2 * FEW_STEPS..steps).contains(&step) && history.random.one_in(6) {
             history.adopt();
         }
     }

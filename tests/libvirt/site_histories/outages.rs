@@ -151,7 +151,7 @@ impl History<'_> {
     }
 
     fn deletion(&mut self) {
-        let (number, vm) = self.one_of(self.living()).unwrap();
+        let (number, vm) = self.random.one_of(self.living()).unwrap();
         let name = vm.name.clone();
         let copy = vm.running[HOME].clone().unwrap();
         self.undefine(number, &copy);

@@ -63,8 +63,9 @@ fn advised(action: &str) -> Option<&'static str> {
 impl History<'_> {
     /// Draws a command and types it; false if it makes no sense now. One in eight is typed whatever the VM's phase.
     pub(super) fn command(&mut self) -> bool {
-        let (_, phases, words, options) = *self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
-        let (is_blind, is_advised) = (self.one_in(8), self.one_in(8));
+        let (_, phases, words, options) =
+            *self.random.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
+        let (is_blind, is_advised) = (self.random.one_in(8), self.random.one_in(8));
         let vms = self.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted);
         let places = vms.flat_map(|(number, vm)| [0, 1].map(|side| (number, vm, side)));
         let fitting = places.filter(|(_, _, side)| self.up()[*side]).filter_map(|(number, vm, side)| {
@@ -74,8 +75,8 @@ impl History<'_> {
                 false => (is_blind || phases.split(' ').any(fits)).then_some((number, side, words)),
             }
         });
-        let Some((vm, side, words)) = self.one_of(fitting) else { return false };
-        let options = options.iter().filter(|_| !is_advised && self.one_in(4)).copied();
+        let Some((vm, side, words)) = self.random.one_of(fitting) else { return false };
+        let options = options.iter().filter(|_| !is_advised && self.random.one_in(4)).copied();
         let words = [words].into_iter().chain(options).flat_map(|words| words.split(' '));
         let Some(words) = words.map(|word| self.filled(word, vm, side)).collect::<Option<Vec<_>>>() else {
             return false;
@@ -87,10 +88,10 @@ impl History<'_> {
         let there = self.world.clusters[1 - side].cap();
         let is_unplanned =
             line.starts_with(&format!("site failover {there}")) || line.starts_with("failover unplanned");
-        if is_unplanned && self.up()[1 - side] && !self.one_in(4) {
+        if is_unplanned && self.up()[1 - side] && !self.random.one_in(4) {
             self.lose(1 - side);
         } else if (line.starts_with("site failback") || line.starts_with("failover re"))
-            && !self.one_in(8)
+            && !self.random.one_in(8)
             && self.revive(1 - side)
         {
             self.check();
@@ -98,13 +99,13 @@ impl History<'_> {
         }
         let accidents = [Accident::Agent, Accident::Agent, Accident::VmService, Accident::Site, Accident::FullStorage];
         let hosts = self.world.hosts().filter(|host| self.up()[self.world.side_of(*host)]);
-        let accident = self.one_of(accidents).zip(self.one_of(hosts)).filter(|_| self.one_in(4));
+        let accident = self.random.one_of(accidents).zip(self.random.one_of(hosts)).filter(|_| self.random.one_in(4));
         self.type_at(side, &line, accident);
         if line.contains("--no-wait") {
-            sleep(Duration::from_millis(self.below(3000) as u64));
+            sleep(Duration::from_millis(self.random.below(3000) as u64));
             self.check();
             self.write();
-            if self.one_in(2) {
+            if self.random.one_in(2) {
                 self.type_at(side, "site cancel --yes", None);
             }
         }
@@ -114,7 +115,7 @@ impl History<'_> {
     /// A site gives up the home of the VMs that it has taken over, whether that home is lost or not.
     pub(super) fn adopt(&mut self) {
         let abroad = self.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
-        if let Some(side) = self.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {
+        if let Some(side) = self.random.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {
             self.type_at(side, "site adopt --yes", None);
             self.come_to_rest();
         }
@@ -124,8 +125,8 @@ impl History<'_> {
     pub(super) fn remove_points(&mut self) {
         let places = (0..self.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
         let points = places.filter_map(|(vm, side)| Some((vm, side, self.filled("POINT", vm, side)?)));
-        let Some((vm, side, point)) = self.one_of(points) else { return };
-        let which = if self.one_in(2) { format!("--point {point}") } else { "--older-than 1s".to_owned() };
+        let Some((vm, side, point)) = self.random.one_of(points) else { return };
+        let which = if self.random.one_in(2) { format!("--point {point}") } else { "--older-than 1s".to_owned() };
         self.type_at(side, &format!("point remove {} {which} --yes", self.vms[vm].name), None);
     }
 
@@ -137,12 +138,12 @@ impl History<'_> {
             "VM" => name.clone(),
             "HERE" => cluster.cap().to_owned(),
             "THERE" => self.world.clusters[1 - side].cap().to_owned(),
-            "NODE" => self.one_of(cluster.nodes()).filter(|_| cluster.nodes().len() > 1)?.name().to_owned(),
+            "NODE" => self.random.one_of(cluster.nodes()).filter(|_| cluster.nodes().len() > 1)?.name().to_owned(),
             "POINT" => {
-                let listed = self.one_of(ask("point", "list")?.as_array()?)?["point"].to_string();
+                let listed = self.random.one_of(ask("point", "list")?.as_array()?)?["point"].to_string();
                 self.tick(name, side).unwrap_or(listed)
             }
-            "BRANCH" => self.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
+            "BRANCH" => self.random.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
             "TIME" => ago(Duration::from_secs(3)),
             "WAIT" => format!("--timeout {}s", PATIENCE.as_secs()),
             word => word.to_owned(),
@@ -161,7 +162,7 @@ impl History<'_> {
         line: &str,
         accident: Option<(Accident, usize)>,
     ) -> Answer {
-        let node = self.one_of(self.world.clusters[side].nodes()).unwrap();
+        let node = self.random.one_of(self.world.clusters[side].nodes()).unwrap();
         let typed = self.permit(side, line);
         self.record(&format!("{}$ landfall {line}", node.name()));
         let answer = std::thread::scope(|scope| {
@@ -184,7 +185,7 @@ impl History<'_> {
     }
 
     pub(super) fn strike(&mut self, accident: Accident, host: usize) {
-        sleep(Duration::from_millis(self.below(3000) as u64));
+        sleep(Duration::from_millis(self.random.below(3000) as u64));
         let (node, side) = (self.world.node(host), self.world.side_of(host));
         self.record(&format!("  {accident:?} at {}", node.name()));
         match accident {

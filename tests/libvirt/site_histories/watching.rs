@@ -105,7 +105,10 @@ impl History<'_> {
         if vm.may_return || vm.is_disabled {
             self.ledger.permit(number, Permit::Return);
         }
-        let arrival = self.ledger.started(number, &Start { place, disks, at, could_know: vm.could_know[place.site] });
+        let arrival = self.ledger.started(
+            number,
+            &Start { place, disks, at, could_know: vm.could_know[place.site], may_be_failed_over: true },
+        );
         let arrival = arrival.unwrap_or_else(|fault| panic!("{step}: {fault}\n{vm:?}"));
         self.ledger.revoke(number, Permit::Return);
 

@@ -71,6 +71,8 @@ pub struct Host {
     pub agent_life: u64,
     pub is_service_down: bool,
     pub is_storage_full: bool,
+    /// Whether its guests take until further notice to shut down.
+    pub holds_shutdowns: bool,
     /// Since when the other agents of its site can ask its agent.
     pub answers_since: Option<Duration>,
     /// The VMs of which it has had the time to learn that they had gone to another site.
@@ -197,10 +199,6 @@ impl Hypervisors {
         self.counter
     }
 
-    fn below(&self, bound: usize) -> usize {
-        (u64::from_le_bytes(self.random.bytes()) % bound as u64) as usize
-    }
-
     /// The ledger's number of a VM. A test has none, and after a fault the ledger is not asked any more.
     fn number(&self, vm: VmId) -> Option<usize> {
         self.vms.iter().position(|(id, _)| *id == vm).filter(|_| self.faults.is_empty())
@@ -269,7 +267,10 @@ impl Hypervisors {
             None => self.hosts[host].could_know.contains(&vm),
         };
         let content = ledger::shown(&disks);
-        let arrival = self.ledger.started(vm, &Start { place, disks, at: self.now(), could_know })?;
+        let arrival = self.ledger.started(
+            vm,
+            &Start { place, disks, at: self.now(), could_know, may_be_failed_over: domain.role == VmRole::FailedOver },
+        )?;
         let how = format!("{arrival:?}");
         let how = how.split(", replaced").next().unwrap_or_default();
         self.record(&format!("    {name} starts on {} with {content}: {how}", self.hosts[host].name));
@@ -293,6 +294,14 @@ impl Hypervisors {
         }
         self.started.push(Started { vm, host, arrival });
         Ok(())
+    }
+
+    /// A failover has made `vm` the own of `host`. If it has stayed off, the ledger has seen no start there.
+    fn adopted(&mut self, host: usize, vm: VmId) {
+        let (domain, site, now) = (&self.hosts[host].domains[&vm], self.hosts[host].site, self.now());
+        if let Some((number, disks)) = self.number(vm).zip(domain.definition.read().ok()) {
+            self.ledger.arrived_off(number, site, &disks, now);
+        }
     }
 
     /// Whether the agent of `host` has been there to be asked, for long enough that the others know it.
@@ -323,7 +332,7 @@ impl Hypervisors {
     /// Presses the power button. The guest takes a few seconds.
     fn ask_to_shut_down(&mut self, host: usize, vm: VmId) {
         let by = if self.stopping == Some(vm) { Stopper::Other } else { Stopper::Landfall };
-        let done_at = self.now() + GUEST_STEP * self.below(4) as u32;
+        let done_at = self.now() + GUEST_STEP * self.random.below(4) as u32;
         if let Some(domain) = self.hosts[host].domains.get_mut(&vm).filter(|domain| domain.is_running) {
             domain.shutdown.get_or_insert((done_at, by));
         }
@@ -333,8 +342,9 @@ impl Hypervisors {
         for host in 0..self.hosts.len() {
             let domains = self.hosts[host].domains.iter().filter(|(_, domain)| domain.is_running);
             for (vm, shutdown) in domains.map(|(vm, domain)| (*vm, domain.shutdown)).collect::<Vec<_>>() {
-                let shutdown = shutdown.filter(|(done_at, _)| *done_at <= self.now());
-                if shutdown.is_some() || self.below(3) == 0 {
+                let shutdown =
+                    shutdown.filter(|(done_at, _)| *done_at <= self.now() && !self.hosts[host].holds_shutdowns);
+                if shutdown.is_some() || self.random.below(3) == 0 {
                     self.write(host, vm);
                 }
                 shutdown.into_iter().for_each(|(_, by)| self.switch_off(host, vm, by));
@@ -346,8 +356,11 @@ impl Hypervisors {
     fn write(&mut self, host: usize, vm: VmId) {
         let (domain, now) = (&self.hosts[host].domains[&vm], self.now());
         let disks = &domain.definition.disks;
-        let (target, path) =
-            disks.iter().nth(self.below(disks.len())).map(|(target, path)| (target.clone(), path.clone())).unwrap();
+        let (target, path) = disks
+            .iter()
+            .nth(self.random.below(disks.len()))
+            .map(|(target, path)| (target.clone(), path.clone()))
+            .unwrap();
         if self.hosts.iter().any(|host| host.is_storage_full && path.starts_with(host.storage())) {
             return;
         }

@@ -74,6 +74,17 @@ impl Hypervisors {
         Ok(())
     }
 
+    /// Copies the disks of a VM that is off to another host, and defines it there too.
+    pub fn copy_vm(&mut self, from: usize, to: usize, vm: VmId) {
+        let mut definition = self.hosts[from].domains[&vm].definition.clone();
+        for path in definition.disks.values_mut() {
+            let copy = self.new_image(to, &definition.name);
+            images::copy(path, &copy, self.now()).unwrap();
+            *path = copy;
+        }
+        self.define(to, definition);
+    }
+
     /// Changes the disks of a running VM. A careful admin changes its other definitions at the site too.
     fn change_disks(&mut self, host: usize, vm: VmId, change: impl FnOnce(&mut Definition, &mut Disks)) {
         let Some(number) = self.number(vm) else { return };

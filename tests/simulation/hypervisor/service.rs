@@ -332,7 +332,8 @@ impl VmService for Service {
                 (domain.role, domain.run_folder) = (VmRole::Primary, None);
                 Ok(())
             }
-        })
+        })?;
+        self.reach().map(|mut all| all.adopted(self.host, vm))
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
@@ -365,8 +366,11 @@ impl VmService for Service {
     async fn instant(&self, vm: VmId, hold: Duration, _: &Asked) -> Result<Instant, Refusal> {
         self.await_turn(vm).await?;
         let mut instant = Instant::from(self.hold(vm, hold)?);
-        instant.has_migrated = self.with(|host| Ok(host.domain(vm)?.has_migrated))?;
-        Ok(instant)
+        self.with(|host| {
+            instant.has_migrated = host.domain(vm)?.has_migrated;
+            instant.may_be_outdated = !host.runs(vm) && !host.shares_storage && !host.stopped_for_lock.contains(&vm);
+            Ok(instant)
+        })
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {

@@ -8,17 +8,18 @@ use super::world::SITES;
 impl History {
     /// Something happens while a command runs.
     pub(super) async fn disturb(&mut self) {
-        while !(if self.one_in(2) { self.accident().await } else { self.beside_landfall().await }) {}
+        while !(if self.random.one_in(2) { self.accident().await } else { self.beside_landfall().await }) {}
     }
 
     /// Draws an accident; false if it cannot happen now.
     pub(super) async fn accident(&mut self) -> bool {
-        let Some(host) = self.one_of((0..self.world.nodes.len()).filter(|host| self.world.nodes[*host].life.is_some()))
+        let Some(host) =
+            self.random.one_of((0..self.world.nodes.len()).filter(|host| self.world.nodes[*host].life.is_some()))
         else {
             return true;
         };
         let (name, site) = (self.world.nodes[host].name.clone(), self.world.nodes[host].site);
-        match self.below(12) {
+        match self.random.below(12) {
             0..=2 => {
                 self.record(&format!("the agent of {name} is killed, and starts again"));
                 self.world.kill_agent(host).await;
@@ -41,7 +42,7 @@ impl History {
                 self.world.nodes[host].is_cut_off = true;
             }
             8 | 9 => {
-                let line = self.one_of(self.world.pairs.clone()).unwrap();
+                let line = self.random.one_of(self.world.pairs.clone()).unwrap();
                 self.record(&format!("the line between {} and {} is cut", SITES[line[0]], SITES[line[1]]));
                 self.world.cut_lines.insert(line);
             }
@@ -66,7 +67,7 @@ impl History {
     pub(super) async fn lose(&mut self, site: usize) {
         self.record(&format!("{} is lost", SITES[site]));
         self.world.power_off(&self.world.hosts_of(site)).await;
-        self.pass(Duration::from_secs(self.below(20) as u64)).await;
+        self.pass(Duration::from_secs(self.random.below(20) as u64)).await;
     }
 
     fn is_lost(&self, site: usize) -> bool {
@@ -91,7 +92,7 @@ impl History {
     /// Repairs the lines, and each host or lost site with the chance of one in `odds`. Returns whether anything was broken.
     pub(super) async fn repair(&mut self, odds: usize, lost_sites_too: bool) -> bool {
         let mut was_broken = false;
-        if !self.world.cut_lines.is_empty() && self.one_in(odds) {
+        if !self.world.cut_lines.is_empty() && self.random.one_in(odds) {
             self.record("the lines are back");
             self.world.cut_lines.clear();
             self.world.rewire();
@@ -99,11 +100,11 @@ impl History {
         }
         for site in self.world.sites() {
             let is_lost = self.is_lost(site);
-            if is_lost && !(lost_sites_too && self.one_in(odds)) {
+            if is_lost && !(lost_sites_too && self.random.one_in(odds)) {
                 continue;
             }
             for host in self.world.hosts_of(site) {
-                was_broken |= (is_lost || self.one_in(odds)) && self.repair_host(host).await;
+                was_broken |= (is_lost || self.random.one_in(odds)) && self.repair_host(host).await;
             }
         }
         was_broken
@@ -112,7 +113,7 @@ impl History {
     /// Prepares a failback. A home that is `given_up` stays lost.
     pub(super) async fn repair_some(&mut self, given_up: bool) {
         if self.repair(1, !given_up).await {
-            self.pass(Duration::from_secs(5 + self.below(30) as u64)).await;
+            self.pass(Duration::from_secs(5 + self.random.below(30) as u64)).await;
         }
     }
 }

@@ -80,7 +80,8 @@ impl History {
     async fn obey(&mut self, advice: &Advice) -> Result<(), String> {
         let Some(command) = advice.command.strip_prefix("landfall ") else { return self.obey_virsh(advice) };
         let host = self.world.hosts_of(advice.site)[0];
-        let peer = cap(self.peer(advice.vm, advice.site).or(self.one_of(self.world.peers_of(advice.site))).unwrap());
+        let peer =
+            cap(self.peer(advice.vm, advice.site).or(self.random.one_of(self.world.peers_of(advice.site))).unwrap());
         let fill = |word| match word {
             "VM" => self.name(advice.vm),
             "SITE" | "CAP" => peer.clone(),

@@ -105,15 +105,15 @@ impl History {
 
     /// Draws a command and types it; false if it makes no sense now. One in ten is typed whatever the VM's phase.
     pub(super) async fn command(&mut self) -> bool {
-        let verb = self.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
-        let is_blind = self.one_in(10);
+        let verb = self.random.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
+        let is_blind = self.random.one_in(10);
         let fits = |(vm, site): &(usize, usize)| {
             is_blind || self.phases(*vm, *site).into_iter().any(|phase| verb.phases.split(' ').any(|one| one == phase))
         };
         let places = self.vms().flat_map(|vm| self.world.sites().map(move |site| (vm, site)));
-        let Some((vm, site)) = self.one_of(places.filter(fits)) else { return false };
-        let Some(host) = self.one_of(self.world.agents_of(site)) else { return false };
-        let mut options: Vec<&str> = verb.options.iter().filter(|_| self.one_in(4)).copied().collect();
+        let Some((vm, site)) = self.random.one_of(places.filter(fits)) else { return false };
+        let Some(host) = self.random.one_of(self.world.agents_of(site)) else { return false };
+        let mut options: Vec<&str> = verb.options.iter().filter(|_| self.random.one_in(4)).copied().collect();
         options.dedup();
         if options.contains(&"--point POINT") {
             options.retain(|option| *option != "--before TIME");
@@ -125,12 +125,12 @@ impl History {
         }
         let is_unplanned =
             verb.words.starts_with("site failover THERE") || verb.words.starts_with("failover unplanned");
-        if let Some(there) = self.peer(vm, site).filter(|_| is_unplanned && !self.one_in(4)) {
+        if let Some(there) = self.peer(vm, site).filter(|_| is_unplanned && !self.random.one_in(4)) {
             self.lose(there).await;
-        } else if verb.words.starts_with("site failback") && !self.one_in(5) {
+        } else if verb.words.starts_with("site failback") && !self.random.one_in(5) {
             self.repair_some(verb.words.contains("--to")).await;
         }
-        let is_disturbed = self.one_in(3);
+        let is_disturbed = self.random.one_in(3);
         self.type_at(host, &words.join(" "), is_disturbed).await;
         true
     }
@@ -149,16 +149,17 @@ impl History {
             "VM" => name,
             "HERE" => cap(site),
             "THERE" => cap(self.peer(vm, site)?),
-            "OTHER" => cap(self.one_of(self.world.peers_of(site))?),
-            "NODE" => self.world.nodes[self.one_of(self.world.hosts_of(site))?].name.clone(),
-            "TIME" => {
-                date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.below(50) as u64))).to_string()
-            }
-            "POINT" => self.one_of(self.world.read(host, &format!("point list {name}")).await.as_array()?)?["point"]
+            "OTHER" => cap(self.random.one_of(self.world.peers_of(site))?),
+            "NODE" => self.world.nodes[self.random.one_of(self.world.hosts_of(site))?].name.clone(),
+            "TIME" => date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.random.below(50) as u64)))
                 .to_string(),
+            "POINT" => {
+                self.random.one_of(self.world.read(host, &format!("point list {name}")).await.as_array()?)?["point"]
+                    .to_string()
+            }
             "BRANCH" => {
                 let status = self.world.read(host, &format!("failover status {name}")).await;
-                self.one_of(status["branches"].as_array()?)?.as_str()?.to_owned()
+                self.random.one_of(status["branches"].as_array()?)?.as_str()?.to_owned()
             }
             word => word.to_owned(),
         })
@@ -184,7 +185,7 @@ impl History {
         let call = self.world.call(host, line);
         let meanwhile = async {
             if is_disturbed {
-                sleep(Duration::from_millis(self.below(8000) as u64)).await;
+                sleep(Duration::from_millis(self.random.below(8000) as u64)).await;
                 Box::pin(self.disturb()).await;
             }
         };

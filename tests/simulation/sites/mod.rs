@@ -104,20 +104,6 @@ impl History {
         VMS[vm].to_owned()
     }
 
-    fn below(&self, bound: usize) -> usize {
-        (u64::from_le_bytes(self.random.bytes()) % bound.max(1) as u64) as usize
-    }
-
-    fn one_in(&self, count: usize) -> bool {
-        self.below(count) == 0
-    }
-
-    fn one_of<T>(&self, all: impl IntoIterator<Item = T>) -> Option<T> {
-        let all: Vec<T> = all.into_iter().collect();
-        let drawn = self.below(all.len());
-        all.into_iter().nth(drawn)
-    }
-
     /// Lets time pass, and watches.
     async fn pass(&mut self, time: Duration) {
         let until = self.now() + time;
@@ -153,7 +139,7 @@ impl History {
                 self.must(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
             }
             // Without a trail, change sets land in other ways.
-            if !self.one_in(4) {
+            if !self.random.one_in(4) {
                 self.must(hosts[0], "settings set rewind=8h").await;
             }
         }
@@ -163,7 +149,7 @@ impl History {
             self.must(one, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
         }
         for (name, targets) in VMS.into_iter().zip([&["vda", "vdb"][..], &["vda"]]) {
-            let (host, autostart) = (self.one_of(self.world.hosts_of(0)).unwrap(), !self.one_in(4));
+            let (host, autostart) = (self.random.one_of(self.world.hosts_of(0)).unwrap(), !self.random.one_in(4));
             let vm = self.hypervisors().create(host, name, targets, autostart);
             self.vms.push(vm);
             self.hypervisors().start(host, vm).unwrap();
@@ -175,7 +161,7 @@ impl History {
 
     async fn step(&mut self) {
         loop {
-            let is_done = match self.below(10) {
+            let is_done = match self.random.below(10) {
                 0..=4 => self.command().await,
                 5..=8 => self.beside_landfall().await,
                 _ => self.accident().await,
@@ -184,12 +170,12 @@ impl History {
                 break;
             }
         }
-        let pause = self.one_of([0, 1, 3, 8, 15, 40]).unwrap();
-        self.pass(Duration::from_millis(pause * 1000 + self.below(1000) as u64)).await;
+        let pause = self.random.one_of([0, 1, 3, 8, 15, 40]).unwrap();
+        self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
         self.end_permits();
         self.find_writes();
         self.watch();
-        let lost_sites_too = self.one_in(2);
+        let lost_sites_too = self.random.one_in(2);
         self.repair(2, lost_sites_too).await;
     }
 

@@ -23,12 +23,12 @@ impl History {
         let hosts = hypervisors.hosts.iter().enumerate().filter(|(_, host)| host.is_on == is_on);
         let all = hosts
             .flat_map(|(host, own)| own.domains.values().map(move |domain| Found { host, domain: domain.clone() }));
-        self.one_of(all.filter(|found| found.domain.role != VmRole::Test && fits(&found.domain)))
+        self.random.one_of(all.filter(|found| found.domain.role != VmRole::Test && fits(&found.domain)))
     }
 
     fn neighbour(&self, host: usize) -> Option<usize> {
         let is_other = |other: &usize| *other != host && self.hypervisors().hosts[*other].is_on;
-        self.one_of(self.world.hosts_of(self.world.nodes[host].site).into_iter().filter(is_other))
+        self.random.one_of(self.world.hosts_of(self.world.nodes[host].site).into_iter().filter(is_other))
     }
 
     fn virsh(&self, Found { host, domain }: &Found, verb: &str, rest: &str) {
@@ -41,7 +41,7 @@ impl History {
 
     /// Draws something that a person does; false if it cannot be done now.
     pub(super) async fn beside_landfall(&mut self) -> bool {
-        match self.below(20) {
+        match self.random.below(20) {
             0..=5 => self.migrate(),
             6..=10 => self.start_any(),
             11 | 12 => self.start_on_neighbour(),
@@ -57,7 +57,7 @@ impl History {
         let found = self.domain(true, |domain| domain.is_running)?;
         let to = self.neighbour(found.host)?;
         // A careful admin leaves no definition that would start from stale disks.
-        let leaves_definition = !self.one_in(3) && self.hypervisors().hosts[to].shares_storage;
+        let leaves_definition = !self.random.one_in(3) && self.hypervisors().hosts[to].shares_storage;
         let flag = if leaves_definition { "" } else { "--undefinesource" };
         self.virsh(&found, "migrate", &format!("{} --live --persistent {flag}", self.world.nodes[to].name));
         let outcome = self.hypervisors().migrate(found.host, to, found.domain.definition.id, leaves_definition);
@@ -89,10 +89,11 @@ impl History {
     }
 
     async fn reboot(&mut self) -> Option<()> {
-        let host = self.one_of((0..self.world.nodes.len()).filter(|host| self.hypervisors().hosts[*host].is_on))?;
+        let host =
+            self.random.one_of((0..self.world.nodes.len()).filter(|host| self.hypervisors().hosts[*host].is_on))?;
         self.record(&format!("{} reboots", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
-        self.pass(Duration::from_secs(3 + self.below(25) as u64)).await;
+        self.pass(Duration::from_secs(3 + self.random.below(25) as u64)).await;
         self.world.power_on(host).await;
         Some(())
     }
@@ -107,9 +108,9 @@ impl History {
     fn change_disks(&self) -> Option<()> {
         let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
         let (host, vm, disks) = (found.host, found.domain.definition.id, &found.domain.definition.disks);
-        let free = self.one_of(["vdb", "vdc", "vdd"].into_iter().filter(|target| !disks.contains_key(*target)));
-        let used = self.one_of(disks.keys().skip(1));
-        match self.below(3) {
+        let free = self.random.one_of(["vdb", "vdc", "vdd"].into_iter().filter(|target| !disks.contains_key(*target)));
+        let used = self.random.one_of(disks.keys().skip(1));
+        match self.random.below(3) {
             0 => {
                 self.virsh(&found, "attach-disk", free?);
                 self.hypervisors().attach(host, vm, free?);
@@ -128,8 +129,8 @@ impl History {
 
     /// A wrong clock blurs every time that the ledger checks, so most histories have none.
     fn set_clock(&self) -> Option<()> {
-        let error = self.one_of(CLOCK_ERRORS).filter(|_| self.seed % 4 == 3)?;
-        let node = self.one_of(&self.world.nodes)?;
+        let error = self.random.one_of(CLOCK_ERRORS).filter(|_| self.seed % 4 == 3)?;
+        let node = self.random.one_of(&self.world.nodes)?;
         self.record(&format!("the clock of {} is off by {error} ms", node.name));
         node.clock.set_wall_offset(error);
         self.hypervisors().ledger.tolerance += Duration::from_millis(error.unsigned_abs());

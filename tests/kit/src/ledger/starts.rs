@@ -34,6 +34,8 @@ pub struct Start {
     pub at: Duration,
     /// Whether its host has had the time and the lines to learn that the VM had gone to another site.
     pub could_know: bool,
+    /// Whether a failover may have started it. Otherwise it is known to be its host's own VM.
+    pub may_be_failed_over: bool,
 }
 
 /// How a VM has come to run.
@@ -121,7 +123,8 @@ impl Ledger {
         let is_late = |before: Option<Duration>| before.is_some_and(|time| vm.moments[head].since > time);
         let is_failover = |permit: &Permit| matches!(*permit, Permit::Failover { site, before } if site == place.site && !is_late(before));
         let is_old_copy = index + 1 < vm.versions.len();
-        if (before.site != place.site || is_old_copy) && vm.permits.iter().any(is_failover) {
+        if (before.site != place.site || is_old_copy) && start.may_be_failed_over && vm.permits.iter().any(is_failover)
+        {
             // It starts from a point that happens to have all of that version.
             return Ok(None);
         }
@@ -158,7 +161,7 @@ impl Ledger {
     fn set_back(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
         let (vm, Start { place, disks, at, .. }) = (&self.vms[number], start);
         let time_of = |permit: &Permit| match *permit {
-            Permit::Failover { site, before } => (site == place.site).then_some(before),
+            Permit::Failover { site, before } => (site == place.site && start.may_be_failed_over).then_some(before),
             Permit::Restore { before } => Some(before),
             Permit::Return => None,
         };

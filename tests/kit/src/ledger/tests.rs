@@ -14,7 +14,7 @@ fn disks(vda: &[usize], vdb: &[usize]) -> Disks {
 }
 
 fn start(ledger: &mut Ledger, place: Place, disks: Disks) -> Result<Arrival, String> {
-    ledger.started(0, &Start { place, disks, at: at(100), could_know: true })
+    ledger.started(0, &Start { place, disks, at: at(100), could_know: true, may_be_failed_over: true })
 }
 
 /// A VM that runs at home, and has made the writes 1, 2 and 3 at 10, 20 and 30 s.
@@ -74,7 +74,10 @@ fn an_old_copy_starts_only_if_it_is_chosen_or_its_host_could_not_know() {
         let mut ledger = failed_over();
         ledger.stopped(0, HOME.host, Stopper::Other);
         permit.into_iter().for_each(|permit| ledger.permit(0, permit));
-        ledger.started(0, &Start { place: HOME, disks: disks(&[1, 3], &[2]), at: at(200), could_know })
+        ledger.started(
+            0,
+            &Start { place: HOME, disks: disks(&[1, 3], &[2]), at: at(200), could_know, may_be_failed_over: true },
+        )
     };
     assert!(old_copy(true, None).unwrap_err().contains("could know"));
     assert_eq!(old_copy(false, None), Ok(Arrival::Uninformed));

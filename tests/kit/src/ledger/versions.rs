@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Content, Disks, Ledger, Version, Write};
+use super::{Content, Disks, Ledger, Left, Version, Write};
 
 impl Ledger {
     /// What the version that counts holds, whether it runs or not.
@@ -25,6 +25,17 @@ impl Ledger {
         vm.versions.push(version);
         vm.arrived_at = at;
         Ok(())
+    }
+
+    /// `site` has made its own of a VM that is off and holds `disks`. If the version that counts has them, it has moved.
+    pub fn arrived_off(&mut self, vm: usize, site: usize, disks: &Disks, at: Duration) {
+        let vm = &mut self.vms[vm];
+        let Some(version) = vm.versions.last_mut().filter(|version| version.runs_on.is_none()) else { return };
+        if version.site != site && vm.moments[version.head].disks == *disks {
+            vm.left.push(Left { site: version.site, head: version.head });
+            version.site = site;
+            vm.arrived_at = at;
+        }
     }
 
     /// A disk is left out of the replication from now on, or no longer. `change` gets what the VM holds at each site.
@@ -65,7 +76,10 @@ mod tests {
     }
 
     fn start(ledger: &mut Ledger, site: usize, disks: Disks) -> Result<Arrival, String> {
-        ledger.started(0, &Start { place: Place { site, host: site }, disks, at: NOW, could_know: true })
+        ledger.started(
+            0,
+            &Start { place: Place { site, host: site }, disks, at: NOW, could_know: true, may_be_failed_over: true },
+        )
     }
 
     /// A VM that runs at site 0, and has made the write 1.

@@ -29,6 +29,23 @@ impl SeededRandom {
         Random::fill(self, &mut bytes);
         bytes
     }
+
+    /// A number below `bound`, or 0.
+    pub fn below(&self, bound: usize) -> usize {
+        (u64::from_le_bytes(self.bytes()) % bound.max(1) as u64) as usize
+    }
+
+    /// True once in `count` times.
+    pub fn one_in(&self, count: usize) -> bool {
+        self.below(count) == 0
+    }
+
+    /// One of `all`, unless there is none.
+    pub fn one_of<T>(&self, all: impl IntoIterator<Item = T>) -> Option<T> {
+        let all: Vec<T> = all.into_iter().collect();
+        let drawn = self.below(all.len());
+        all.into_iter().nth(drawn)
+    }
 }
 
 impl Random for SeededRandom {

@@ -1,0 +1,173 @@
+//! VMs that move between the hosts of a site.
+
+use std::time::Duration;
+
+use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, tell};
+use crate::sites::world::cap;
+use crate::sites::{History, live};
+
+#[test]
+fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (from, since) = (history.host_of_db(), history.now() + A_WHILE / 2);
+            let to = history.other_host(from);
+            history.hypervisors().migrate(from, to, history.id(DB), true).unwrap();
+            let said = history.expect(1, &format!("site failover {} --yes", cap(0)), 3).await;
+            assert!(said.contains("it runs at"), "{said}");
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let dead = history.host_of_db();
+            let (neighbour, name) = (history.other_host(dead), history.world.nodes[dead].name.clone());
+            history.world.power_off(&[dead]).await;
+            let domains = history.hypervisors().hosts[dead].domains.clone();
+            for (vm, domain) in domains {
+                history.hypervisors().hosts[dead].domains.get_mut(&vm).unwrap().definition.autostart = false;
+                history.hypervisors().define(neighbour, domain.definition);
+                history.hypervisors().start(neighbour, vm).unwrap();
+            }
+            history.pass(A_WHILE).await;
+            let plan = history.expect(0, &format!("site failover {} --dry-run", cap(0)), 0).await;
+            assert!(plan.contains(&format!("No answer from {name}")), "{plan}");
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            let started = history.hypervisors().start(dead, history.id(DB));
+            assert!(started.is_err(), "the old definition starts");
+            let doctor = history.world.call(neighbour, "doctor").await.stdout;
+            assert!(doctor.contains(&format!("{name} still had an old definition")), "{doctor}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            let (from, db) = (history.host_of_db(), history.id(DB));
+            let to = history.other_host(from);
+            assert_eq!(history.hypervisors().migrate(from, to, db, false), Err("it is barred".to_owned()));
+            history.hypervisors().hosts[to].lose_bars();
+            history.hypervisors().migrate(from, to, db, false).unwrap();
+            history.world.kill_agent(from).await;
+            history.world.start_agent(from).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.host_of_db(), to);
+            history.end().await;
+            assert_eq!(history.world.nodes[history.host_of_db()].site, 0);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_returns_to_its_own_images_although_their_host_has_rebooted() {
+    tell(2, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, db) = (history.host_of_db(), history.id(DB));
+            let images = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.world.power_off(&[host]).await;
+            history.pass(A_WHILE).await;
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!(history.host_of_db(), host);
+            assert_eq!(history.hypervisors().hosts[host].domains[&db].definition.disks, images);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_a_migration() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (from, db) = (history.host_of_db(), history.id(DB));
+            let to = history.other_host(from);
+            history.hypervisors().migrate(from, to, db, true).unwrap();
+            history.pass(Duration::from_secs(2)).await;
+            history.hypervisors().destroy(to, db);
+            history.pass(A_WHILE).await;
+            let shown = history.expect(0, &format!("vm show {db}"), 0).await;
+            assert!(shown.contains("may have newer disks"), "{shown}");
+
+            let since = history.now();
+            history.hypervisors().undefine(from, db).unwrap();
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (first, db) = (history.host_of_db(), history.id(DB));
+            let second = history.other_host(first);
+            history.world.kill_agent(second).await;
+            history.hypervisors().destroy(first, db);
+            history.hypervisors().copy_vm(first, second, db);
+            history.hypervisors().start(second, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.hypervisors().destroy(second, db);
+            history.world.start_agent(second).await;
+            history.pass(A_WHILE).await;
+            let said = history.expect(0, "failover planned db --yes", 3).await;
+            assert!(said.contains("either host may have the newer disks"), "{said}");
+
+            history.hypervisors().undefine(first, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(0, "failover planned db --yes --wait", 0).await;
+            assert_eq!(history.world.nodes[history.host_of_db()].site, 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_with_a_second_definition_is_sent_and_moved_while_that_host_stays_in_sight() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (from, db) = (history.host_of_db(), history.id(DB));
+            let to = history.other_host(from);
+            history.hypervisors().migrate(from, to, db, true).unwrap();
+            history.pass(A_WHILE).await;
+            history.hypervisors().destroy(to, db);
+            let since = history.now() + Duration::from_secs(1);
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+            history.expect(0, "failover planned db --yes --wait", 0).await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_migrates_just_before_a_move_runs_at_the_other_site() {
+    tell(2, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (from, db) = (history.host_of_db(), history.id(DB));
+            let to = history.other_host(from);
+            history.hypervisors().migrate(from, to, db, true).unwrap();
+            history.pass(Duration::from_secs(2)).await;
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            assert_eq!(history.world.nodes[history.host_of_db()].site, 1);
+        })
+        .await
+    });
+}

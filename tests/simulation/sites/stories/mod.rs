@@ -1,0 +1,49 @@
+//! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
+
+mod hosts;
+mod old_copies;
+mod stopping;
+
+use std::time::Duration;
+
+use super::History;
+use super::world::{SiteShape, cap};
+use crate::seeds::each_seed;
+
+const DB: usize = 0;
+const ONE_HOST: SiteShape = SiteShape { hosts: 1, shares_storage: false };
+const SHARED: SiteShape = SiteShape { hosts: 3, shares_storage: true };
+const UNSHARED: SiteShape = SiteShape { hosts: 3, shares_storage: false };
+/// Enough for hosts to notice each other, and for a recovery point.
+const A_WHILE: Duration = Duration::from_secs(30);
+
+/// Runs the story of the calling test, whose thread has its name.
+fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
+    each_seed(std::thread::current().name().unwrap(), seeds, story);
+}
+
+impl History {
+    /// The one host that runs the database.
+    fn host_of_db(&self) -> usize {
+        let running = self.hypervisors().running(self.id(DB));
+        assert_eq!(running.len(), 1, "the database runs on {running:?}");
+        running[0]
+    }
+
+    fn other_host(&self, host: usize) -> usize {
+        self.world.agents_of(self.world.nodes[host].site).into_iter().find(|other| *other != host).unwrap()
+    }
+
+    /// Types a command at `site` that must end with `code`, and returns what it prints.
+    async fn expect(&mut self, site: usize, line: &str, code: u8) -> String {
+        let answer = self.type_at(self.world.agents_of(site)[0], line, false).await;
+        assert_eq!(answer.code, Some(code), "{answer:?}");
+        answer.stdout + &answer.stderr
+    }
+
+    async fn lose_home(&mut self) {
+        self.lose(0).await;
+        self.pass(A_WHILE).await;
+        self.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
+    }
+}

@@ -1,0 +1,91 @@
+//! What a VM leaves at a site that was lost.
+
+use super::{A_WHILE, DB, ONE_HOST, tell};
+use crate::sites::world::cap;
+use crate::sites::{History, live};
+
+#[test]
+fn a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not_know() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
+            history.lose_home().await;
+            history.expect(1, &format!("site failback --to {} --yes", cap(2)), 0).await;
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            history.hypervisors().destroy(0, history.id(DB));
+            assert_eq!(history.hypervisors().start(0, history.id(DB)), Err("it is barred".to_owned()));
+        })
+        .await
+    });
+}
+
+#[test]
+fn an_adopted_vm_is_replicated_to_its_old_copy_once_that_is_off() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.expect(1, "site adopt --yes", 0).await;
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            let enable = format!("vm enable db --to {}", cap(0));
+            let said = history.expect(1, &enable, 3).await;
+            assert!(said.contains("--keep there"), "{said}");
+
+            history.expect(0, "failover resolve db --keep there --wait --yes", 0).await;
+            let since = history.now();
+            history.expect(1, &enable, 0).await;
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+            history.find_writes();
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_runs_at_home_again_is_protected_by_a_site_that_has_ended_its_replication() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.lose(1).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("site failover {} --yes", cap(1)), 0).await;
+            history.hypervisors().hosts[1].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, "failover resolve db --keep there --wait --yes", 0).await;
+            history.expect(1, "vm disable db", 0).await;
+            history.hypervisors().undefine(1, history.id(DB)).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(0, "site failback --yes", 0).await;
+            let since = history.now();
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_failed_over_vm_that_somebody_defines_anew_is_no_old_copy() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.lose(1).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("site failover {} --yes", cap(1)), 0).await;
+            let db = history.id(DB);
+            history.hypervisors().destroy(0, db);
+            let definition = history.hypervisors().hosts[0].domains[&db].definition.clone();
+            history.hypervisors().define(0, definition);
+            history.pass(A_WHILE).await;
+            history.hypervisors().start(0, db).unwrap();
+            history.pass(A_WHILE).await;
+            assert_eq!(history.host_of_db(), 0);
+        })
+        .await
+    });
+}

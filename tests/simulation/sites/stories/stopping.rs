@@ -1,0 +1,73 @@
+//! A VM that Landfall stops runs again, and one that cannot go on is not stopped.
+
+use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use crate::sites::commands::date;
+use crate::sites::world::{MINUTE, cap};
+use crate::sites::{History, live};
+
+#[test]
+fn a_restored_vm_runs_again_at_once() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, before) = (history.host_of_db(), date(history.now()));
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("vm restore db --before {before} --yes --no-wait"), 0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.host_of_db(), host);
+            assert_eq!(history.arrivals, 1, "it has not started from the point");
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_is_paused_at_either_site_is_not_stopped() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let (db, before) = (history.id(DB), date(history.now()));
+            let run = history.hypervisors().hosts[0].domains[&db].run;
+            for site in [0, 1] {
+                history.expect(site, "vm pause db", 0).await;
+                history.pass(A_WHILE).await;
+                let restore = format!("vm restore db --before {before} --yes");
+                for line in ["failover planned db --yes", &format!("site failover {} --yes", cap(0)), &restore] {
+                    let said = history.expect(0, line, 3).await;
+                    assert!(said.contains("vm resume"), "{said}");
+                }
+                history.expect(site, "vm resume db", 0).await;
+            }
+            assert_eq!(history.hypervisors().hosts[0].domains[&db].run, run);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_runs_again_if_its_replication_is_paused_after_its_stop() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let (db, before) = (history.id(DB), date(history.now()));
+            let restore = format!("vm restore db --before {before} --yes --no-wait");
+            let of_site = format!("site failover {} --yes --no-wait", cap(0));
+            for line in ["failover planned db --yes", &of_site, &restore] {
+                for site in [0, 1] {
+                    history.hypervisors().hosts[0].holds_shutdowns = true;
+                    history.expect(0, line, 0).await;
+                    let is_asked = |history: &History| history.hypervisors().hosts[0].domains[&db].shutdown.is_some();
+                    assert!(history.wait_until(A_WHILE, is_asked).await);
+                    history.expect(site, "vm pause db", 0).await;
+                    let run = history.hypervisors().hosts[0].domains[&db].run;
+                    history.hypervisors().hosts[0].holds_shutdowns = false;
+                    let runs_again = |history: &History| {
+                        let domain = history.hypervisors().hosts[0].domains[&db].clone();
+                        domain.is_running && domain.run != run
+                    };
+                    assert!(history.wait_until(7 * MINUTE, runs_again).await, "{line}, paused at site {site}");
+                    history.expect(site, "vm resume db", 0).await;
+                    history.pass(A_WHILE).await;
+                }
+            }
+        })
+        .await
+    });
+}
