@@ -10,7 +10,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::runs::silent;
 use super::there::{There, ask_there};
@@ -31,8 +31,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// meanwhile.
 const LAST_DEADLINE: Duration = Duration::from_secs(600);
 
+/// For so many minutes the last change set may fail. Then the failover is taken back, and the VM runs again.
+const FAULT_MINUTES: u64 = 5;
+
 /// How often the other cluster is asked what became of a VM that it has taken.
 const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
+
+fn not_acknowledged(primary: &Primary) -> Refusal {
+    let message = format!("the last change set of {} is not acknowledged yet", primary.vm.name);
+    Refusal::new(Class::Failed, "not_sent", message)
+        .field("vm")
+        .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover")
+}
 
 impl Failover {
     pub(super) fn reconcile_departures(&self, state: &Arc<State>) {
@@ -108,38 +118,20 @@ impl Failover {
         }
         if let Some(report) = self.node.vms.vm(vm) {
             self.replicated_disks(&report)?;
+            if let Some(fault) = self.sender_fault(vm).filter(|_| report.state == VmState::Running) {
+                // It would be off for as long as that lasts.
+                self.senders.hurry(vm);
+                return Err(fault);
+            }
         }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
         let disks = self.replicated_disks(&stopped)?;
         self.step(vm, Step::Sending, None);
-        let acknowledged = || self.senders.figures(vm).and_then(|figures| figures.acknowledged);
-        let before = acknowledged().map_or(0, |point| point.sequence);
-        let last = async {
-            loop {
-                if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
-                    return Some(PointName { sequence: point.sequence, root: point.root });
-                }
-                self.senders.hurry(vm);
-                if let Some(point) =
-                    last_content(before, self.senders.sender_folder(vm).off_since(stopped.run), acknowledged().as_ref())
-                    && self.has_all(vm, point, &disks).await
-                {
-                    return Some(point);
-                }
-                let state = self.node.state();
-                let is_sender = state.primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node.me));
-                if state.vm(vm).departure != Some(departure) || !is_sender || self.senders.refuse_paused(vm).is_err() {
-                    return None;
-                }
-                sleep(CHECK_INTERVAL).await;
-            }
-        };
-        let Ok(point) = timeout(LAST_DEADLINE, last).await else {
-            let message = format!("the last change set of {} is not acknowledged yet", primary.vm.name);
-            return Err(Refusal::new(Class::Failed, "not_sent", message)
-                .field("vm")
-                .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover"));
+        let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
+            Ok(Ok(point)) => point,
+            Ok(Err(lasting)) => return self.give_up_departure(vm, departure, lasting).await,
+            Err(_) => return Err(not_acknowledged(primary)),
         };
         let Some(point) = point else { return Ok(()) };
         if is_held(&self.node.state(), vm) {
@@ -160,6 +152,49 @@ impl Failover {
             format!("the right to run {} is released to {} at point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
+    }
+
+    /// Waits for the point that has all `disks` of the `stopped` VM. `None` if that is not this node's to wait for any more.
+    /// Refused if the replication is paused, or keeps failing.
+    async fn last_point_of(
+        &self,
+        stopped: &VmReport,
+        departure: &Departure,
+        disks: &[DiskTarget],
+    ) -> Result<Option<PointName>, Refusal> {
+        let vm = stopped.vm.id;
+        let patience = Duration::from_millis(FAULT_MINUTES * self.node.config.testing.minute_ms());
+        let acknowledged = || self.senders.figures(vm).and_then(|figures| figures.acknowledged);
+        let before = acknowledged().map_or(0, |point| point.sequence);
+        let mut last_without_fault = Instant::now();
+        loop {
+            if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
+                return Ok(Some(PointName { sequence: point.sequence, root: point.root }));
+            }
+            self.senders.hurry(vm);
+            let off_since = self.senders.sender_folder(vm).off_since(stopped.run);
+            if let Some(point) = last_content(before, off_since, acknowledged().as_ref())
+                && self.has_all(vm, point, disks).await
+            {
+                return Ok(Some(point));
+            }
+            let state = self.node.state();
+            let is_sender = state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(self.node.me));
+            if state.vm(vm).departure != Some(departure) || !is_sender {
+                return Ok(None);
+            }
+            self.senders.refuse_paused(vm)?;
+            match self.sender_fault(vm) {
+                Some(fault) if last_without_fault.elapsed() >= patience => return Err(fault),
+                Some(_) => {}
+                None => last_without_fault = Instant::now(),
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn sender_fault(&self, vm: VmId) -> Option<Refusal> {
+        self.senders.figures(vm)?.fault
     }
 
     /// The guest's disks that are not excluded. Refused while one is not replicated at its full size: the VM would arrive

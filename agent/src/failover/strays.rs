@@ -119,7 +119,10 @@ impl Failover {
         let host = &self.node.name;
         let message =
             format!("{host} still had an old definition of it, which is now barred and set aside; its images stay");
-        old_copy(vm, message, "no action is needed; this finding ends after a day".to_owned())
+        let remedy = format!(
+            "no action is needed, unless the VM has last run on {host} with disks of its own; this finding ends after a day"
+        );
+        old_copy(vm, message, remedy)
     }
 
     fn runs_unrecorded(&self, state: &State, report: &VmReport) -> Note {

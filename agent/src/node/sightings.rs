@@ -45,28 +45,40 @@ impl Round {
 #[derive(Clone, Debug, Default)]
 pub struct Sightings {
     last_round: Arc<Mutex<Option<Arc<Round>>>>,
-    /// For each VM that this agent has seen running here: the hosts that cannot have run it since.
-    in_sight: Arc<parking_lot::Mutex<BTreeMap<VmId, BTreeSet<MemberId>>>>,
+    since_run: Arc<parking_lot::Mutex<BTreeMap<VmId, SinceRun>>>,
 }
 
-/// Records which hosts have stayed in sight since each VM last ran here. Such a host would have claimed a VM that it ran.
-pub fn record_hosts_in_sight(node: &Node, state: &State) {
-    let reports_vms = |seen: &Seen| {
+/// What is known of the other hosts since a VM last ran on this one.
+#[derive(Clone, Debug, Default)]
+struct SinceRun {
+    /// Those that cannot have run it: they would have claimed it. None, if this agent has not seen the VM run.
+    in_sight: BTreeSet<MemberId>,
+    /// One that may have run it, and had a definition of it when it last answered.
+    suspect: Option<MemberId>,
+}
+
+/// The other hosts whose VM services report.
+pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
+    let reports = |seen: &Seen| {
         seen.live && !seen.stops && seen.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
     };
-    let reporting: BTreeSet<MemberId> =
-        node.view.borrow().iter().filter(|(_, seen)| reports_vms(seen)).map(|(host, _)| *host).collect();
-    let mut in_sight = node.sightings.in_sight.lock();
-    for (vm, hosts) in in_sight.iter_mut() {
+    node.view.borrow().iter().filter(|(_, seen)| reports(seen)).map(|(host, _)| *host).collect()
+}
+
+/// Records that only the `reporting` hosts are in sight now.
+pub fn record_hosts_in_sight(node: &Node, state: &State, reporting: &BTreeSet<MemberId>) {
+    let mut since_run = node.sightings.since_run.lock();
+    for (vm, known) in since_run.iter_mut() {
         let has_claimed =
-            |host: &MemberId| state.primaries.get(vm).is_some_and(|primary| primary.rivals.contains(host));
-        hosts.retain(|host| reporting.contains(host) && !has_claimed(host));
+            |host: MemberId| state.primaries.get(vm).is_some_and(|primary| primary.rivals.contains(&host));
+        known.in_sight.retain(|host| reporting.contains(host) && !has_claimed(*host));
     }
     let Some(reports) = node.vms.vms() else { return };
-    let running = reports.iter().filter(|report| report.state == VmState::Running);
-    in_sight.extend(running.map(|report| (report.vm.id, reporting.clone())));
+    for report in reports.iter().filter(|report| report.state == VmState::Running) {
+        since_run.insert(report.vm.id, SinceRun { in_sight: reporting.clone(), suspect: None });
+    }
     let here: BTreeSet<VmId> = reports.iter().map(|report| report.vm.id).collect();
-    in_sight.retain(|vm, _| here.contains(vm));
+    since_run.retain(|vm, _| here.contains(vm));
 }
 
 /// A round that has begun at most `age` ago.
@@ -138,20 +150,26 @@ pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(),
 /// Refuses a VM that is off here, if another host has it too and may have run it unseen.
 pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let state = node.state();
-    let in_sight = node.sightings.in_sight.lock().get(&vm).cloned().unwrap_or_default();
-    let is_unseen = |member: &&Member| !member.witness && member.id != node.me && !in_sight.contains(&member.id);
+    let known = node.sightings.since_run.lock().get(&vm).cloned().unwrap_or_default();
+    let is_unseen = |member: &&Member| !member.witness && member.id != node.me && !known.in_sight.contains(&member.id);
     let unseen: Vec<&Member> = state.members.values().filter(is_unseen).collect();
     if unseen.is_empty() {
         return Ok(());
     }
-    let off_on = recent(node, age).await.of(vm).off_on;
-    let Some(other) = unseen.into_iter().find(|member| off_on.contains(&member.id)) else { return Ok(()) };
+    let round = recent(node, age).await;
+    let has_it = |host: MemberId| {
+        round.of(vm).off_on.contains(&host) || (known.suspect == Some(host) && round.silent.contains(&host))
+    };
+    let other = unseen.into_iter().find(|member| has_it(member.id));
+    node.sightings.since_run.lock().entry(vm).or_default().suspect = other.map(|member| member.id);
+    let Some(other) = other else { return Ok(()) };
     let message = format!(
         "the VM is off, and defined on {} and on {}: either host may have the newer disks",
         node.name, other.node
     );
     let remedy = format!(
-        "start it on the host that has run it last, or remove the other host's definition: `virsh undefine {vm}`"
+        "start it on the host that has run it last, or remove its definition on the host with the older disks: \
+         `virsh undefine {vm}`"
     );
     Err(Refusal::new(Class::Refused, TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }

@@ -28,6 +28,7 @@ mod hold;
 mod locating;
 mod moved;
 pub(crate) mod on_demand;
+pub(crate) mod outdated;
 mod parcel;
 pub mod places;
 mod prepare;
@@ -131,6 +132,7 @@ struct SenderState {
     tracked: Option<Root>,
     /// Whether the guest is frozen for this cycle on request.
     is_freeze_asked: bool,
+    outdated: Option<outdated::Outdated>,
     application: crate::decide::send::application::History,
     patience: crate::decide::send::patience::Patience,
 }
@@ -181,6 +183,7 @@ impl Sender {
             unadmitted: false,
             tracked: None,
             is_freeze_asked: false,
+            outdated: None,
             application: Default::default(),
         };
         self.show_points(&line);
@@ -318,6 +321,7 @@ impl Sender {
         if line.flight.is_none() {
             let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.now());
             blocking(move || sender_folder.room.check(&sender_folder.folder, now)).await?;
+            self.refuse_known_older_disks(line)?;
             self.activity(Activity::Comparing);
             self.borrow_indexes(line, session.newest).await;
             let base = prepare::base(self, line.record.acknowledged.clone(), &mut session).await?;

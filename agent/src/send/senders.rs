@@ -103,18 +103,31 @@ impl Senders {
     pub async fn run(self) {
         self.node.tasks.spawn(super::untracking::run(self.node.clone()));
         let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
+        let mut reported_before = BTreeSet::new();
         while changes.next().await.is_some() {
             let state = self.node.state();
             let settings = state.resolved_settings();
             self.transfers.set_limit(settings.maximum_active_transfers);
             self.copies.set_limit(settings.maximum_initial_copies);
             self.limits.update(&state, self.node.outside.clock.as_ref());
-            sightings::record_hosts_in_sight(&self.node, &state);
+            let reporting = sightings::reporting_hosts(&self.node);
+            sightings::record_hosts_in_sight(&self.node, &state, &reporting);
+            if !reporting.is_subset(&reported_before) {
+                self.hurry_stopped_vms(&state);
+            }
+            reported_before = reporting;
             self.reconcile_roles(&state);
             self.reconcile_senders(&state);
             self.reconcile_shapes(&state);
             self.tallies.roll(&self.node, &state);
         }
+    }
+
+    /// A host that has just returned may have other disks of a VM that is off. A move must not be the first to find that.
+    fn hurry_stopped_vms(&self, state: &State) {
+        let is_off =
+            |vm: &VmId| self.node.vms.here(*vm).flatten().is_some_and(|here| here.is_definition && !here.running);
+        state.primaries.keys().copied().filter(is_off).for_each(|vm| self.hurry(vm));
     }
 
     /// This node.

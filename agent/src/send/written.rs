@@ -140,6 +140,7 @@ impl Sender {
         let hold = line.patience.hold(disks);
         let mut begun = self.begin(asked(&written), hold, written.since.is_some()).await?;
         self.record_lost_tracking(&begun.1, written.since.is_some());
+        let doubt = self.doubt(line, &begun.1, &base, &written).await?;
         if let Base::Point(newest, roots) = &base {
             if disks.iter().any(|disk| self.must_be_searched(&begun.1, disk)) {
                 written = self.search(begun, *newest, roots).await?;
@@ -187,7 +188,10 @@ impl Sender {
         line.record.scans = captured.scans;
         line.tracked = is_tracked.then_some(captured.change_set.tip.root);
         line.flight = Some(captured.change_set);
-        Ok(())
+        match doubt {
+            Some(doubt) => self.refuse_older_disks(line, doubt).await,
+            None => Ok(()),
+        }
     }
 
     /// Whether this cycle needs nothing of a disk that was not written. The holder's point must be the one that this

@@ -31,6 +31,7 @@ impl History {
         for _ in 0..3 {
             self.start_any();
         }
+        self.pass(INTERVAL).await;
         let mut followed = Vec::new();
         for _ in 0..LOOKS {
             let since = self.now();

@@ -11,6 +11,7 @@ use crate::decide::failover::{obstacles, paused};
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::{notes, question, sightings};
+use crate::send::outdated::OLDER_DISKS;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
@@ -80,7 +81,11 @@ pub(crate) async fn prepare_there(
         ask_there(node, state, primary),
         sightings::silence(node)
     );
-    blockers.extend(fault.filter(|fault| fault.code == sightings::TWO_DEFINITIONS));
+    match fault {
+        Some(fault) if [sightings::TWO_DEFINITIONS, OLDER_DISKS].contains(&fault.code.as_str()) => blockers.push(fault),
+        Some(fault) => plan.warnings.push(format!("it is stopped only once it can be sent again: {}", fault.message)),
+        None => {}
+    }
     plan.warnings.extend(silence);
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));

@@ -130,7 +130,15 @@ fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
             let said = history.expect(0, "failover planned db --yes", 3).await;
             assert!(said.contains("either host may have the newer disks"), "{said}");
 
+            history.world.kill_agent(second).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, "failover planned db --yes", 3).await;
+
+            // The first host has sent its idle disks since, so the newer ones must be confirmed.
+            history.world.start_agent(second).await;
             history.hypervisors().undefine(first, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(0, "vm resync db", 0).await;
             history.pass(A_WHILE).await;
             history.expect(0, "failover planned db --yes --wait", 0).await;
             assert_eq!(history.world.nodes[history.host_of_db()].site, 1);
@@ -167,6 +175,29 @@ fn a_vm_that_migrates_just_before_a_move_runs_at_the_other_site() {
             history.pass(Duration::from_secs(2)).await;
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             assert_eq!(history.world.nodes[history.host_of_db()].site, 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn an_old_definition_does_not_replace_the_replica_when_the_newer_one_is_removed() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (first, db) = (history.host_of_db(), history.id(DB));
+            let second = history.other_host(first);
+            history.hypervisors().destroy(first, db);
+            history.hypervisors().copy_vm(first, second, db);
+            history.hypervisors().start(second, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.hypervisors().destroy(second, db);
+            let since = history.now() + Duration::from_secs(1);
+            history.pass(A_WHILE).await;
+            history.hypervisors().undefine(second, db).unwrap();
+            history.pass(A_WHILE).await;
+            assert!(history.is_protected(DB, since));
+            let said = history.expect(0, "failover planned db --yes", 3).await;
+            assert!(said.contains("were last written before"), "{said}");
         })
         .await
     });

@@ -71,3 +71,28 @@ fn a_vm_runs_again_if_its_replication_is_paused_after_its_stop() {
         .await
     });
 }
+
+#[test]
+fn a_planned_failover_whose_changes_cannot_be_sent_does_not_leave_its_vm_off() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            let domain = |history: &History| history.hypervisors().hosts[0].domains[&db].clone();
+            let run = domain(history).run;
+            history.world.kill_agent(1).await;
+            history.pass(2 * A_WHILE).await;
+            history.hypervisors().hosts[0].holds_shutdowns = true;
+            history.expect(0, "failover planned db --yes", 0).await;
+            history.pass(A_WHILE).await;
+            assert!(domain(history).shutdown.is_none(), "it is stopped although nothing can be sent");
+
+            history.world.start_agent(1).await;
+            assert!(history.wait_until(2 * A_WHILE, |history| domain(history).shutdown.is_some()).await);
+            history.world.kill_agent(1).await;
+            history.hypervisors().hosts[0].holds_shutdowns = false;
+            let runs_again = |history: &History| domain(history).is_running && domain(history).run != run;
+            assert!(history.wait_until(7 * MINUTE + A_WHILE, runs_again).await);
+        })
+        .await
+    });
+}
