@@ -98,9 +98,11 @@ impl Lab {
         self.follow(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
         let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
-        let is_kept_off = started.as_ref().is_err_and(|refusal| refusal.message.contains("failover-only"));
+        // The hook refuses it once the host has barred the replica. Until then its missing disk does.
+        let names_failover = |said: &str| said.contains("`landfall failover status`") || said.contains("failover-only");
+        let is_kept_off = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
         check(is_kept_off, || format!("the start of the replica gave {started:?}"))?;
-        scenario.output.result("refused: libvirt lists the replica, but only a failover gives it disks");
+        scenario.output.result("refused: libvirt lists the replica, but only a failover starts it");
         Ok(())
     }
 
