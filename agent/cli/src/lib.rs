@@ -16,6 +16,7 @@ pub mod demo;
 mod hooks;
 mod moment;
 mod noun;
+mod pasted_time;
 mod peer_name;
 mod session;
 mod style;

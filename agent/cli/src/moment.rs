@@ -7,19 +7,32 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 
 use crate::amount::duration;
+use crate::pasted_time;
 
 /// Reads a time that is to come.
 pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
     let remedy = "give a time of day (22:00), a date and a time (2026-11-22 22:00), or a duration from now (+8h)";
-    read(text, &Zoned::now(), 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
+    let now = Zoned::now();
+    read(&usual_form(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
 }
 
 /// Reads a time that has passed.
 pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
-    let remedy = "give a time of day (22:00), a date with or without a time (2026-11-22 22:00), or how long ago (3d)";
-    let now = Zoned::now();
-    refuse_ambiguous(text, &now)?;
-    read(text, &now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+    past_from(text, &Zoned::now())
+}
+
+fn past_from(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
+    let remedy = "give a time of day (22:00), a date with or without a time (2026-11-22 22:00), or how long ago (3d); \
+                  give another zone than this host's as UTC or as an offset (+01:00)";
+    let usual = usual_form(text, now, -1);
+    refuse_ambiguous(&usual, now)?;
+    read(&usual, now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+}
+
+/// `text` in a form that [`read`] knows, if it has one.
+fn usual_form(text: &str, now: &Zoned, way: i16) -> String {
+    let pasted = || pasted_time::rewritten(text, now.date(), way);
+    read(text, now, way.into()).is_none().then(pasted).flatten().unwrap_or_else(|| text.to_owned())
 }
 
 /// Refuses a past local time that the clocks have shown twice, or have skipped. The wrong guess would be an hour off.
@@ -110,6 +123,51 @@ mod tests {
         assert_eq!(read("2026-10-25 02:30:00 CET", &now, -1), "2026-10-25T01:30Z".parse().ok());
         for text in ["3:30", "2026-10-25 02:30:00 CET", "2026-10-25T02:30:00+01:00", "6h ago"] {
             assert_eq!(refused(text, "2026-10-25T08:00Z"), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn times_are_taken_as_logs_print_them() {
+        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let now = "2026-12-29T20:00Z".parse::<Timestamp>().unwrap().to_zoned(zone);
+        for (text, expected) in [
+            ("Dec 29 07:55:38", "2026-12-29T06:55:38Z"),
+            ("Dec  9 07:55:38", "2026-12-09T06:55:38Z"),
+            ("Dec 31 07:55:38", "2025-12-31T06:55:38Z"),
+            ("Feb 29 07:55", "2024-02-29T06:55Z"),
+            ("Tue 2026-12-29 07:55:38 UTC", "2026-12-29T07:55:38Z"),
+            ("Tue 2026-12-29 07:55:38 CET", "2026-12-29T06:55:38Z"),
+            ("29/Dec/2026:07:55:38 +0000", "2026-12-29T07:55:38Z"),
+            ("[29/Dec/2026:07:55:38 -0500]", "2026-12-29T12:55:38Z"),
+            ("Tue Dec 29 07:55:38 UTC 2026", "2026-12-29T07:55:38Z"),
+            ("Tue Dec 29 07:55:38 PM CET 2026", "2026-12-29T18:55:38Z"),
+            ("Tue 29 Dec 2026 12:05:00 AM UTC", "2026-12-29T00:05Z"),
+            ("Tue, 29 Dec 2026 07:55:38 GMT", "2026-12-29T07:55:38Z"),
+            ("2026/12/29 07:55", "2026-12-29T06:55Z"),
+            ("7:55 PM", "2026-12-29T18:55Z"),
+            ("12:30pm", "2026-12-29T11:30Z"),
+            ("11:55 PM", "2026-12-28T22:55Z"),
+            ("Yesterday 14:00", "2026-12-28T13:00Z"),
+            ("@1798530938", "2026-12-29T07:55:38Z"),
+            ("@1798530938.25", "2026-12-29T07:55:38.250Z"),
+        ] {
+            assert_eq!(past_from(text, &now).ok(), Some(expected.parse().unwrap()), "{text}");
+        }
+        for text in [
+            "Mon 2026-12-29 07:55:38 UTC",
+            "Tue Dec 29 07:55:38 PST 2026",
+            "02/11/2026 07:55",
+            "13:00 PM",
+            "Dec 32 07:55",
+            "Dec 29 07:55 08:55",
+            "Dec 07:55",
+            "Oct 25 02:30:00",
+            "yesterday",
+            "@-5",
+            "7:55+01",
+            "7é 7:55é",
+        ] {
+            assert!(past_from(text, &now).is_err(), "{text}");
         }
     }
 

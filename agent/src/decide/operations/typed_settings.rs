@@ -9,6 +9,9 @@ const DAY_SECONDS: u64 = 24 * 3600;
 
 /// `changes` with lengths of time in the form that every version reads. What is none stays, for the commit to refuse.
 pub fn plain(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
+    if let Some(rewind) = changes.get_mut("rewind") {
+        rewind.take_if(|text| text.trim().eq_ignore_ascii_case("off"));
+    }
     for declaration in DECLARATIONS {
         let Some(Some(text)) = changes.get_mut(declaration.key) else { continue };
         let Some(length) = duration::parse(text) else { continue };
@@ -27,6 +30,11 @@ pub fn plain(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rewind_is_switched_off_by_that_word() {
+        assert_eq!(plain([("rewind".to_owned(), Some("Off".to_owned()))].into())["rewind"], None);
+    }
 
     #[test]
     fn only_lengths_of_time_change() {

@@ -1,0 +1,152 @@
+//! Times as logs and `date` print them, and as people say them. They are rewritten to the form `2026-12-29 07:55:38 UTC`.
+
+use jiff::ToSpan;
+use jiff::civil::{Date, Time, Weekday};
+
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
+const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+/// The most years between two 29 Februaries.
+const LEAP_YEARS_APART: i16 = 8;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Half {
+    Am,
+    Pm,
+}
+
+/// What the words of a time have said. None of it may be said twice.
+#[derive(Default)]
+struct Parts {
+    year: Option<i16>,
+    month: Option<i8>,
+    day: Option<i8>,
+    weekday: Option<Weekday>,
+    time: Option<Time>,
+    half: Option<Half>,
+    zone: Option<String>,
+}
+
+/// Fills `part`, unless it is filled already.
+fn set<T>(part: &mut Option<T>, value: T) -> Option<()> {
+    part.replace(value).is_none().then_some(())
+}
+
+/// The number, from 1, of the name that is `word` or begins with its three letters.
+fn number_among(names: &[&str], word: &str) -> Option<i8> {
+    let found = names.iter().position(|name| *name == word || name[..3] == *word)?;
+    i8::try_from(found + 1).ok()
+}
+
+fn is_number(word: &str) -> bool {
+    !word.is_empty() && word.bytes().all(|letter| letter.is_ascii_digit())
+}
+
+impl Parts {
+    /// Takes in one word, in lower case.
+    fn read(&mut self, word: &str, today: Date) -> Option<()> {
+        if let Some(month) = number_among(&MONTHS, word) {
+            return set(&mut self.month, month);
+        }
+        if let Some(weekday) = number_among(&WEEKDAYS, word) {
+            return set(&mut self.weekday, Weekday::from_monday_one_offset(weekday).ok()?);
+        }
+        match word {
+            "yesterday" => self.set_date(today.yesterday().ok()?),
+            "today" => self.set_date(today),
+            "tomorrow" => self.set_date(today.tomorrow().ok()?),
+            "am" => set(&mut self.half, Half::Am),
+            "pm" => set(&mut self.half, Half::Pm),
+            "gmt" => set(&mut self.zone, "UTC".to_owned()),
+            _ if is_number(word) && word.len() == 4 => set(&mut self.year, word.parse().ok()?),
+            _ if is_number(word) => set(&mut self.day, word.parse().ok()?),
+            _ if !word.starts_with(|letter: char| letter.is_ascii_digit()) => set(&mut self.zone, word.to_uppercase()),
+            _ if word.contains(['/', '-']) => self.read_date(word, today),
+            _ => self.read_time(word, today),
+        }
+    }
+
+    fn set_date(&mut self, date: Date) -> Option<()> {
+        set(&mut self.year, date.year())?;
+        set(&mut self.month, date.month())?;
+        set(&mut self.day, date.day())
+    }
+
+    /// `2026/12/29`, or a web server's `29/dec/2026:07:55:38`. Three numbers with the year last have two readings.
+    fn read_date(&mut self, word: &str, today: Date) -> Option<()> {
+        let date = match word.split_once(':') {
+            Some((date, time)) => self.read_time(time, today).map(|()| date)?,
+            None => word,
+        };
+        let [first, second, third] = date.split(['/', '-']).collect::<Vec<_>>().try_into().ok()?;
+        let date = match number_among(&MONTHS, second) {
+            Some(month) if third.len() == 4 => Date::new(third.parse().ok()?, month, first.parse().ok()?),
+            None if first.len() == 4 => Date::new(first.parse().ok()?, second.parse().ok()?, third.parse().ok()?),
+            _ => return None,
+        };
+        self.set_date(date.ok()?)
+    }
+
+    /// `7:55`, `07:55:38.120` or `7:55pm`.
+    fn read_time(&mut self, word: &str, today: Date) -> Option<()> {
+        let digits = word.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+        if digits != word {
+            self.read(&word[digits.len()..], today)?;
+        }
+        let (hour, rest) = digits.split_once(':').filter(|_| !digits.contains('+'))?;
+        set(&mut self.time, format!("{hour:0>2}:{rest}").parse().ok()?)
+    }
+
+    /// The time of day on a clock of 24 hours. `None` if it does not fit its half of the day.
+    fn time_of_day(&self) -> Option<Time> {
+        let time = self.time?;
+        let hour = match (self.half, time.hour()) {
+            (None, hour) => hour,
+            (Some(Half::Am), hour @ 1..=12) => hour % 12,
+            (Some(Half::Pm), hour @ 1..=12) => hour % 12 + 12,
+            (Some(_), _) => return None,
+        };
+        time.with().hour(hour).build().ok()
+    }
+
+    /// Without a year, it is the nearest such day in the direction `way` from `today`.
+    fn date(&self, today: Date, way: i16) -> Option<Date> {
+        let in_year = |year| Date::new(year, self.month?, self.day?).ok();
+        // A log may come from a host whose day has already begun.
+        let limit = today.checked_sub(way.days()).ok()?;
+        let is_that_way = |date: &Date| if way > 0 { *date > limit } else { *date <= limit };
+        let date = match self.year {
+            Some(year) => in_year(year),
+            None => (0..=LEAP_YEARS_APART).filter_map(|years| in_year(today.year() + years * way)).find(is_that_way),
+        };
+        date.filter(|date| self.weekday.is_none_or(|weekday| weekday == date.weekday()))
+    }
+}
+
+/// `text` in the usual form. `way` is 1 if it lies after `today`, and -1 if before.
+pub(super) fn rewritten(text: &str, today: Date, way: i16) -> Option<String> {
+    let text = text.trim().trim_matches(['[', ']']).to_lowercase();
+    if let Some(seconds) = text.strip_prefix('@') {
+        let (whole, fraction) = seconds.split_once('.').unwrap_or((seconds, "0"));
+        let whole = whole.parse().ok().filter(|_| is_number(whole) && is_number(fraction))?;
+        return Some(jiff::Timestamp::new(whole, format!("{fraction:0<9.9}").parse().ok()?).ok()?.to_string());
+    }
+    let mut parts = Parts::default();
+    text.split_whitespace().try_for_each(|word| parts.read(word.trim_end_matches(','), today))?;
+    let time = parts.time_of_day()?.to_string();
+    let has_date = parts.year.is_some() || parts.month.is_some() || parts.day.is_some() || parts.weekday.is_some();
+    let date = if has_date { Some(parts.date(today, way)?.to_string()) } else { None };
+    Some(date.into_iter().chain([time]).chain(parts.zone).collect::<Vec<_>>().join(" "))
+}
