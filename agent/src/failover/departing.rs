@@ -19,6 +19,7 @@ use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_fo
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::node::{question, sightings};
+use crate::send::left_out;
 use crate::send::record::Record;
 use landfall_api::events::Happening;
 use landfall_vm::launching::is_disk_of_guest;
@@ -207,9 +208,10 @@ impl Failover {
         let is_sent = |disk: &DiskSpec| {
             primary.vm.disks.iter().any(|sent| sent.target == disk.target && sent.bytes >= disk.bytes)
         };
-        // A disk that can never be replicated is a standing warning, and stays behind.
-        let is_left_out = self.senders.figures(vm).is_some_and(|figures| figures.reading.0.left_out.is_some());
-        let due = || report.vm.disks.iter().filter(is_due).filter(|disk| !is_left_out || is_sent(disk));
+        if let Some(reason) = self.senders.figures(vm).and_then(|figures| figures.reading.0.left_out) {
+            return Err(left_out::obstacle(primary, &reason));
+        }
+        let due = || report.vm.disks.iter().filter(is_due);
         let Some(disk) = due().find(|disk| !is_sent(disk)) else {
             return Ok(due().map(|disk| disk.target.clone()).collect());
         };

@@ -8,6 +8,7 @@
 //! a migration never waits for a copy (`slices`). The index follows a VM that migrates (`borrow`). Once a week the cycles also
 //! read the disks, a slice each, to check the tracking (`check`).
 
+pub(crate) mod left_out;
 pub mod limits;
 pub mod reshape;
 pub mod seed;

@@ -29,13 +29,12 @@ use super::room;
 use super::session::{Session, Trouble};
 use super::slices::{Origin, Reading};
 use super::written::{Written, set_mark};
-use super::{EXTENTS_AHEAD, Sender};
+use super::{EXTENTS_AHEAD, Sender, left_out};
 use crate::decide::send::resync::Indexes;
 use crate::node::blocking::blocking;
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
 use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges, zeroes};
-use landfall_vm::faults::fault_of_sent;
 use landfall_vm::service::VmState;
 
 /// The most questions of a comparison that the holder answers before this side has read its disk.
@@ -68,7 +67,7 @@ pub(super) async fn base(
         .vms
         .vm(sender.primary.vm.id)
         .ok_or_else(|| Refusal::new(Class::Failed, "vm_gone", "the VM service does not list the VM now"))?;
-    if let Some(fault) = fault_of_sent(report.fault.clone(), &sender.primary.excluded, &sender.primary.vm) {
+    if let Some(fault) = left_out::fault_of_others(&sender.primary, &report) {
         return Err(Trouble::Here(fault));
     }
     // First copies queue, so that they take no bandwidth from those that are nearer to their first point.

@@ -7,11 +7,10 @@
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Command, LaunchImage, Primary, VmSpec};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_vm::faults::fault_of_sent;
-use landfall_vm::service::VmReport;
 
+use crate::send::left_out;
 use crate::send::senders::Senders;
 use landfall_api::events::Happening;
 
@@ -23,10 +22,13 @@ impl Senders {
             let vm = primary.vm.id;
             // Also while a planned failover prepares, which waits for this.
             let idle = primary.rivals.is_empty() && primary.stopped.is_none() && !state.vm(vm).is_released();
-            let Some(report) = node.vms.vm(vm).filter(|report| idle && fault(primary, report).is_none()) else {
+            let Some(report) =
+                node.vms.vm(vm).filter(|report| idle && left_out::fault_of_others(primary, report).is_none())
+            else {
                 continue;
             };
-            let now = report.vm.without(&primary.excluded);
+            let unsent = left_out::unsent(primary, &report);
+            let now = report.vm.without(&unsent);
             let is_other = shrank(&primary.vm, &now) || format_change(&primary.vm, &now).is_some();
             if now == primary.vm || now.disks.is_empty() || is_other || !self.begin_step(vm) {
                 continue;
@@ -45,13 +47,11 @@ impl Senders {
         }
     }
 
-    /// Why a disk that `vm` has gained is not replicated. Points go on without it, which must not pass for healthy.
+    /// Why a disk that `vm` has gained is not replicated.
     pub(super) fn left_out(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.primaries.get(&vm)?;
-        let fault = fault(primary, &report).filter(|fault| Code::of(fault) != Some(Code::NotMeasured))?;
-        let now = report.vm.without(&primary.excluded);
-        now.disks.iter().any(|disk| bytes_of(&primary.vm, &disk.target).is_none()).then_some(fault)
+        left_out::reason(primary, &report)
     }
 
     async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
@@ -63,10 +63,6 @@ impl Senders {
         }
         Ok(())
     }
-}
-
-fn fault(primary: &Primary, report: &VmReport) -> Option<Refusal> {
-    fault_of_sent(report.fault.clone(), &primary.excluded, &primary.vm)
 }
 
 fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

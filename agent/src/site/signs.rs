@@ -20,6 +20,7 @@ use crate::decide::failover::paused;
 use crate::decide::site::run::node_of;
 use crate::failover::test_vm;
 use crate::node::{Node, sightings};
+use crate::send::left_out;
 use crate::vms::parts::Parts;
 
 /// How often a guest is asked.
@@ -48,8 +49,10 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     let may_start_again = is_about_to_stop && !parts.failover.has_unlocked(vm);
     let running = parts.node.vms.vms().map(|reports| reports.iter().any(runs));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
-    let pause = state.primaries.get(&vm).and_then(paused).filter(|_| !run.arrives);
-    let not_sending = pause.or(sender.and_then(|sender| sender.fault));
+    let leaving = state.primaries.get(&vm).filter(|_| !run.arrives);
+    let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
+    let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
+    let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),

@@ -29,6 +29,13 @@ pub fn fault_beside_encrypted(
     fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_settled)))
 }
 
+/// Whether `fault` names `disk`.
+pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
+    let mut disks =
+        fault.field.iter().flat_map(|fields| fields.split(", ")).filter_map(|field| field.strip_prefix("disk."));
+    disks.any(|named| named.strip_suffix(ENCRYPTION).unwrap_or(named) == disk.as_str())
+}
+
 /// As [`fault_without`], if large disks may be read whole for each point.
 pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
     fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))

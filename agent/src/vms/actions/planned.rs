@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
+use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -11,6 +12,7 @@ use crate::decide::failover::{obstacles, paused};
 use crate::failover::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::{notes, question, sightings};
+use crate::send::left_out;
 use crate::send::outdated::OLDER_DISKS;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::name;
@@ -75,13 +77,15 @@ pub(crate) async fn prepare_there(
         plan.warnings
             .push(format!("{} has the VM and does not answer: this waits for it; {remedy}", name(state, sender)));
     }
-    let (notes, fault, there, silence) = tokio::join!(
+    let (notes, figures, there, silence) = tokio::join!(
         sender_notes(node, primary),
-        sender_fault(parts, primary),
+        sender_figures(parts, primary),
         ask_there(node, state, primary),
         sightings::silence(node)
     );
-    match fault {
+    let left_out = figures.as_ref().and_then(|figures| figures.reading.0.left_out.as_ref());
+    blockers.extend(left_out.map(|reason| left_out::obstacle(primary, reason)));
+    match figures.and_then(|figures| figures.fault) {
         Some(fault) if [sightings::TWO_DEFINITIONS, OLDER_DISKS].contains(&fault.code.as_str()) => blockers.push(fault),
         Some(fault) => plan.warnings.push(format!("it is stopped only once it can be sent again: {}", fault.message)),
         None => {}
@@ -99,12 +103,12 @@ pub(crate) async fn prepare_there(
     }
 }
 
-/// Why the VM's node does not send it, if that node answers.
-async fn sender_fault(parts: &Parts, primary: &Primary) -> Option<Refusal> {
+/// What the VM's node knows as its sender, if that node answers.
+async fn sender_figures(parts: &Parts, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&parts.node, primary.vm.id);
     match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true))? {
-        sender if sender == node.me => parts.senders.figures(vm)?.fault,
-        sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender?.fault,
+        sender if sender == node.me => parts.senders.figures(vm),
+        sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender,
     }
 }
 
