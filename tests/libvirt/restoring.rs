@@ -1,11 +1,11 @@
-//! `vm restore` with a real guest. The histories restore into each kind of disk.
+//! `vm restore` on real hosts. The histories restore into each kind of disk.
 
 use landfall_kit::process::{Node, eventually};
 
 use crate::debian::{self, Purpose};
-use crate::machine::Machine;
+use crate::machine::{Machine, path, xml};
 use crate::site;
-use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now};
+use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now, replicated};
 
 /// Types a restore, and returns the command that undoes it.
 #[track_caller]
@@ -49,4 +49,33 @@ fn debians_dropped_table_comes_back_and_a_second_command_undoes_that() {
     assert_eq!(tables(""), "later");
     let has_run = site.hosts().iter().map(|host| host.folder().join("log/qemu/mail.log").exists());
     assert_eq!(Vec::from_iter(has_run), [true, false]);
+}
+
+#[test]
+fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
+    let Some(site) = site("a restore needs room, and changes the generation", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (p1, machine) = (p.first(), Machine::at(&site, host, MAIL));
+    let pool = "/var/lib/libvirt/images";
+    let image = format!("{pool}/mail.raw");
+    host.run("sh", &["-c", &format!("mkdir -p {pool} && mount -t tmpfs -o size=16M none {pool}")]);
+    host.run("sh", &["-c", &format!("yes | head -c 8M >{image} && chmod 666 {image}")]);
+    let disk = format!("<disk type='file'><source file='{image}'/><target dev='vda' bus='virtio'/></disk>");
+    let definition = xml(MAIL, &[], &disk).replace("<memory ", "<genid/><memory ");
+    host.virsh(&["define", path(&machine.file("domain.xml", &definition))]);
+    replicated(&r, &p);
+    let point = p1.cli(["point", "create", MAIL])["point"].to_string();
+    let generation = || host.virsh(&["dumpxml", MAIL]).lines().find(|line| line.contains("genid")).unwrap().to_owned();
+    let before = generation();
+
+    host.run("sh", &["-c", &format!("fallocate --punch-hole -l 8M {image} && yes | head -c 12M >{pool}/other")]);
+    let refused = p1.call_within(LONG, ["vm", "restore", MAIL, "--point", &point, "--yes"]);
+    assert!(refused.code != Some(0) && (refused.stdout + &refused.stderr).contains("the restore needs up to"));
+    assert_eq!(host.run("stat", &["-c", "%b", &image]).trim(), "0");
+    assert_eq!(generation(), before);
+
+    host.run("rm", &[&format!("{pool}/other")]);
+    restore(p1, &format!("vm restore {MAIL} --point {point}"));
+    assert_eq!(host.run("tail", &["-c", "2", &image]).trim(), "y");
+    assert_ne!(generation(), before);
 }

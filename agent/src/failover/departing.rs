@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
+use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -112,8 +112,7 @@ impl Failover {
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         self.step(vm, Step::Stopping, None);
         // The plan checked this too, but perhaps at another node, and the VM may have changed since.
-        let notes = self.node.vms.service()?.obstacles(vm).await?;
-        if let Some(obstacle) = obstacles(&primary.vm, notes).next() {
+        if let Some(obstacle) = self.obstacle_to_stop(&primary.vm).await? {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
             return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));
         }
@@ -127,6 +126,10 @@ impl Failover {
         }
         self.stop_primary(vm).await?;
         let stopped = self.stopped(vm).await?;
+        if let Some(saved) = self.obstacle_to_stop(&primary.vm).await? {
+            // As `libvirt-guests` does when the host shuts down. The VM would move without what it has in its memory.
+            return self.give_up_departure(vm, departure, saved).await;
+        }
         let disks = self.replicated_disks(&stopped)?;
         self.step(vm, Step::Sending, None);
         let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
@@ -153,6 +156,11 @@ impl Failover {
             format!("the right to run {} is released to {} at point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
         Ok(())
+    }
+
+    /// What `vm` would lose by a shutdown, or by a start from its disks alone.
+    pub(super) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
+        Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
     }
 
     /// Waits for the point that has all `disks` of the `stopped` VM. `None` if that is not this node's to wait for any more.

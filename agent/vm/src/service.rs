@@ -228,6 +228,12 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Gives a VM that is off another generation ID, if it has one: its guest is to learn that it was set back in time.
+    async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
+        let _ = (vm, generation);
+        Ok(())
+    }
+
     /// The VMs that are locked here, and those whose images are reserved.
     async fn bars(&self) -> Result<Bars, Refusal> {
         Ok(Bars::default())

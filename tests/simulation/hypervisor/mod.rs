@@ -33,7 +33,8 @@ pub struct Domain {
     pub is_running: bool,
     /// Changes with each start and stop.
     pub run: u64,
-    pub is_saved: bool,
+    /// What its disks held when its memory was saved, if it is saved.
+    pub saved_with: Option<Disks>,
     /// Whether it is off because it has migrated away.
     pub has_migrated: bool,
     /// When its guest will have shut down, and who has asked for that.
@@ -48,7 +49,7 @@ impl Domain {
             run_folder: None,
             is_running: false,
             run,
-            is_saved: false,
+            saved_with: None,
             has_migrated: false,
             shutdown: None,
         }
@@ -243,7 +244,10 @@ impl Hypervisors {
         let run = self.next_number();
         self.hosts[host]
             .domains
-            .insert(vm, Domain { is_running: true, is_saved: false, has_migrated: false, run, ..domain.clone() });
+            .insert(vm, Domain { is_running: true, saved_with: None, has_migrated: false, run, ..domain.clone() });
+        if domain.saved_with.as_ref().is_some_and(|disks| domain.definition.read().as_ref() != Ok(disks)) {
+            self.fault(format!("the saved memory of {} is resumed on other disks", domain.definition.name));
+        }
         if let Err(fault) = domain.definition.read().and_then(|disks| self.judge_start(host, &domain, disks)) {
             self.fault(format!("on {}: {fault}", self.hosts[host].name));
         }

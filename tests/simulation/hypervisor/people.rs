@@ -48,7 +48,7 @@ impl Hypervisors {
     /// As `virsh managedsave`.
     pub fn save(&mut self, host: usize, vm: VmId) {
         self.destroy(host, vm);
-        self.hosts[host].domains.entry(vm).and_modify(|domain| domain.is_saved = true);
+        self.hosts[host].domains.entry(vm).and_modify(|domain| domain.saved_with = domain.definition.read().ok());
     }
 
     /// As `virsh migrate --live --persistent`. Without shared storage the disks are copied, and the old definition goes.

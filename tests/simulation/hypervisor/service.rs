@@ -199,7 +199,7 @@ impl Service {
         host.instants.insert(number, Held { vm, run, until: now + hold, copies });
         let (method, consistency) = match domain {
             Domain { is_running: true, .. } => (FreezeMethod::Cloned, Consistency::Crash),
-            Domain { is_saved: true, .. } => (FreezeMethod::Off, Consistency::Crash),
+            Domain { saved_with: Some(_), .. } => (FreezeMethod::Off, Consistency::Crash),
             _ => (FreezeMethod::Off, Consistency::Off),
         };
         Ok(Frozen { freeze: FreezeId(number), method, consistency, images, run })
@@ -396,7 +396,7 @@ impl VmService for Service {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        let is_saved = self.with(|host| Ok(host.domains.get(&vm).is_some_and(|domain| domain.is_saved)))?;
+        let is_saved = self.with(|host| Ok(host.domains.get(&vm).is_some_and(|domain| domain.saved_with.is_some())))?;
         let (code, message) = ("vm_saved".to_owned(), "the VM is saved".to_owned());
         Ok(Vec::from_iter(is_saved.then(|| Note { vm, code, message, remedy: format!("run `virsh start {vm}`") })))
     }

@@ -2,7 +2,9 @@
 //!
 //! Only the blocks that change are read. The sender's indexes stand for the others, as they do in every cycle.
 
+use std::fs::Metadata;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use landfall_proto::id::Root;
@@ -13,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::change_set::ChangeSetReader;
+use super::indirect::stored_in;
 use super::qemu::Writable;
 use super::regions::REGION_BYTES;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
@@ -21,6 +24,9 @@ use super::{HashIndex, Image, Readable, extent, links};
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
 const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
+
+/// What QEMU allocates at a time in a qcow2 image, unless that was made with another size.
+const CLUSTER_BYTES: u64 = 64 << 10;
 
 /// One disk of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +126,36 @@ impl RestoredDisk {
             true => Ok(()),
             false => Err(self.refused("root_mismatch", "would not hold the point with the differences that have come")),
         }
+    }
+
+    /// The most bytes by which writing the `log` makes the image's file larger. A volume has all its room already.
+    pub fn growth(&self, log: &Path, volumes: &Volumes) -> Result<u64, Refusal> {
+        let file = stored_in(&self.image.path);
+        let Some(allocated) = std::fs::metadata(file).ok().filter(Metadata::is_file).map(|file| 512 * file.blocks())
+        else {
+            return Ok(0);
+        };
+        // What a base or a snapshot holds is not overwritten, but written once more.
+        let keeps_old_data = links::has_snapshots(file) || !links::bases(file)?.is_empty();
+        let disk = Writable::open(&self.image, volumes)?;
+        let mut bytes = 0;
+        let mut last_counted = None;
+        self.each_extent(log, |extent| {
+            if matches!(extent.content, Content::Zero(_)) && !keeps_old_data {
+                return Ok(());
+            }
+            let end = extent.offset + extent::length(extent);
+            let old = read(&disk, extent.offset..end)?;
+            // A block of zeroes may be a hole.
+            if keeps_old_data || old.chunks(BLOCK_BYTES as usize).any(tree::is_zero) {
+                let clusters = extent.offset / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES);
+                bytes +=
+                    CLUSTER_BYTES * clusters.clone().filter(|cluster| Some(*cluster) != last_counted).count() as u64;
+                last_counted = Some(clusters.end - 1);
+            }
+            Ok(())
+        })?;
+        Ok(if keeps_old_data { bytes } else { bytes.min(self.image.bytes.saturating_sub(allocated)) })
     }
 
     /// Writes the `log` into an image that has passed [`RestoredDisk::check`] and has been barred since, and reads it back.

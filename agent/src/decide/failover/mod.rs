@@ -2,6 +2,7 @@
 
 pub mod hosts;
 pub mod network;
+pub mod room;
 pub mod seed;
 pub mod switch;
 

@@ -1,6 +1,6 @@
 //! The images of a restore: which of them change, barring and writing them, and the record that outlasts a crash.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::model::{DiskSpec, PointName, Primary, PromotionId};
@@ -9,7 +9,9 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::leftover;
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
+use landfall_replica::image::FileStamp;
 use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::launching::is_disk_of_guest;
@@ -18,7 +20,7 @@ use landfall_vm::site::Reservation;
 use serde::{Deserialize, Serialize};
 
 use super::{Failover, Restore};
-use crate::decide::failover::obstacles;
+use crate::decide::failover::room::{Growth, refuse_short};
 use crate::failover::ending::uses_of_others;
 use crate::node::blocking::blocking;
 use crate::send::record::{PointContent, Record};
@@ -79,6 +81,34 @@ pub(super) fn differing(
     Ok(disks)
 }
 
+/// Refuses a point none of whose disks has the name of one that the VM has now, as after a change of their bus.
+fn refuse_other_names(primary: &Primary, report: &VmReport, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
+    let then: Vec<&DiskTarget> =
+        wanted.iter().map(|(disk, _)| &disk.target).filter(|disk| is_restorable(primary, disk)).collect();
+    if then.is_empty() || report.images.iter().any(|image| then.contains(&&image.target)) {
+        return Ok(());
+    }
+    let names: Vec<&str> = then.iter().map(|disk| disk.as_str()).collect();
+    let message =
+        format!("it has none of that point's disks ({}) any more, so nothing would be restored", names.join(", "));
+    let remedy = "if its disks were renamed, give them those names again; or start the VM at the other site: `landfall \
+                  failover unplanned VM --before TIME`";
+    Err(Refusal::new(Class::Refused, "disks_changed", message).remedy(remedy))
+}
+
+/// What the restore of `disk` adds to its file system. `None` for a volume. Blocks.
+fn growth(disk: &RestoredDisk, log: &Path, volumes: &Volumes) -> Result<Option<Growth>, Refusal> {
+    let path = stored_in(&disk.image.path);
+    let Some(file) = FileStamp::of(path).ok().flatten() else { return Ok(None) };
+    Ok(Some(Growth {
+        path: path.to_owned(),
+        bytes: disk.growth(log, volumes)?,
+        file_system: file.device,
+        free_bytes: durable::free_bytes(path)?,
+        total_bytes: durable::total_bytes(path)?,
+    }))
+}
+
 /// What becomes of each disk that the VM has or had.
 fn said(primary: &Primary, report: &VmReport, wanted: &[(DiskSpec, Root)]) -> Vec<String> {
     let of_image = |Image { target, path, bytes, .. }: &Image| match wanted
@@ -121,8 +151,8 @@ impl Failover {
         let (state, report, folder) = (self.node.state(), self.own_report(vm).await?, self.senders.folder(vm));
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         self.senders.refuse_paused(vm)?;
-        let notes = self.node.vms.service()?.obstacles(vm).await?;
-        obstacles(&primary.vm, notes).next().map_or(Ok(()), Err)?;
+        self.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
+        refuse_other_names(primary, &report, wanted)?;
         if let Some(present) = blocking(move || Ok(Record::read(&folder).and_then(|one| one.acknowledged))).await? {
             let images = images_of(&differing(primary, &report, &present, wanted)?);
             if let Some((_, why)) = self.unbarrable(self.shared(&images).await?).await?.pop_first() {
@@ -167,6 +197,8 @@ impl Failover {
                 .remedy("repeat the restore"));
         }
         let (_, volumes) = self.take_images(restore, prepared).await?;
+        // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
+        self.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
         let (log, sent) = (self.restore_log(vm), self.senders.sender_folder(vm));
         blocking(move || {
             let _turn = sent.enter();
@@ -176,7 +208,9 @@ impl Failover {
                 let index = index.ok_or_else(|| Refusal::not_found("index", disk.image.target.as_str()));
                 let checked = index.and_then(|index| disk.check(&log, &index, &volumes));
                 checked.map_err(|why| if why.is_retryable() { why } else { why.remedy(&compare) })
-            })
+            })?;
+            let growths = disks.iter().map(|disk| growth(disk, &log, &volumes)).collect::<Result<Vec<_>, _>>()?;
+            refuse_short(&Vec::from_iter(growths.into_iter().flatten()))
         })
         .await
     }
@@ -193,7 +227,9 @@ impl Failover {
             })
         })
         .await?;
-        self.node.vms.service()?.close_images(vm).await
+        let service = self.node.vms.service()?;
+        service.close_images(vm).await?;
+        service.set_generation(vm, uuid::Builder::from_random_bytes(restore.token.0.to_be_bytes()).into_uuid()).await
     }
 
     /// Begins the record anew, without the differences of an earlier try.

@@ -259,6 +259,13 @@ impl VmService for Remote {
         }
     }
 
+    async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
+        match self.socket.call(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), RUN_WAIT).await {
+            Err(refusal) if is_older(&refusal) => Ok(()),
+            answer => answer,
+        }
+    }
+
     async fn bars(&self) -> Result<Bars, Refusal> {
         match self.socket.call(Method::GET, wire::BARS, NOTHING, LOOK_WAIT).await {
             Err(refusal) if is_older(&refusal) => Ok(Bars::default()),

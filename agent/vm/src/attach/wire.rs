@@ -68,6 +68,8 @@ pub const STEP: &str = "/v1/step";
 pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
 /// The VM service: PUT of an [`Opening`](crate::site::Opening) gives a [`View`](crate::instant::View). DELETE ends all.
 pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
+/// The VM service: PUT of a VM's new generation ID.
+pub const GENERATION: &str = "/v1/vms/{vm}/generation";
 /// The VM service: GET gives [`Bars`](crate::site::Bars).
 pub const BARS: &str = "/v1/bars";
 /// The VM service: GET gives a list of [`FileUse`](crate::site::FileUse).

@@ -18,6 +18,7 @@ mod diagnosis;
 mod disk_server;
 mod domain;
 mod endings;
+mod generation;
 mod guard;
 mod guest;
 mod guest_agent;

@@ -361,6 +361,10 @@ impl VmService for Libvirt {
         Ok(())
     }
 
+    async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
+        super::generation::set(&self.inner.host, vm, generation).await
+    }
+
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
         super::uses::default_pool(&self.inner.host.virsh).await
     }

@@ -96,3 +96,25 @@ fn a_planned_failover_whose_changes_cannot_be_sent_does_not_leave_its_vm_off() {
         .await
     });
 }
+
+#[test]
+fn a_vm_that_is_saved_instead_of_shut_down_goes_on_where_it_was() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let (db, before) = (history.id(DB), date(history.now()));
+            let restore = format!("vm restore db --before {before} --yes --no-wait");
+            for line in [&restore, "failover planned db --yes"] {
+                history.pass(A_WHILE).await;
+                history.hypervisors().hosts[0].holds_shutdowns = true;
+                history.expect(0, line, 0).await;
+                let is_asked = |history: &History| history.hypervisors().hosts[0].domains[&db].shutdown.is_some();
+                assert!(history.wait_until(A_WHILE, is_asked).await);
+                history.hypervisors().save(0, db);
+                history.pass(A_WHILE).await;
+                assert_eq!(history.host_of_db(), 0);
+                assert_eq!(history.arrivals, 0, "{line}");
+            }
+        })
+        .await
+    });
+}

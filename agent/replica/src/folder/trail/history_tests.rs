@@ -1,6 +1,7 @@
 //! Random histories of a replica with a trail, and restores into real images. Every tick and point is what was sent.
 
 use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use landfall_kit::{rounds, seed};
 use landfall_proto::Refusal;
@@ -27,6 +28,20 @@ fn has_qemu(test: &str) -> bool {
     is_there
 }
 
+/// What a file system may take for its own records of a file.
+const TREE_BYTES: u64 = 16 << 10;
+
+/// Writes a file that has holes for its blocks of zeroes.
+fn write_sparse(path: &std::path::Path, content: &[u8]) {
+    let file = fs::File::create(path).unwrap();
+    file.set_len(content.len() as u64).unwrap();
+    for (offset, block) in (0..).step_by(4096).zip(content.chunks(4096)) {
+        if block.iter().any(|byte| *byte != 0) {
+            file.write_all_at(block, offset).unwrap();
+        }
+    }
+}
+
 impl Holder {
     /// Gives the first two disks what they held at `tick`, through images. The differences pass `line`.
     fn restore(&mut self, tick: u64, line: fn(Extent) -> Extent) -> Result<(), Refusal> {
@@ -43,9 +58,12 @@ impl Holder {
             let image = Image { target, path: path.clone(), format: ImageFormat::Raw, bytes: now.bytes };
             let disk = RestoredDisk { number: at as u16, image, from: now.root, to: then.root, bytes: then.bytes };
             let content = &mut self.primary.disks[at].1;
-            fs::write(&path, &content).unwrap();
+            write_sparse(&path, content);
+            let allocated = || 512 * fs::metadata(&path).unwrap().blocks();
+            let most = allocated() + disk.growth(&log, &Volumes::default())?;
             disk.check(&log, &index, &Volumes::default())?;
             disk.write(&log, &Ok(Vec::new()), &Volumes::default(), &|_| {})?;
+            assert!(allocated() <= most + TREE_BYTES, "disk {at} has grown by more than was announced");
             content[..then.bytes as usize].copy_from_slice(&self.primary.history[&tick][at].1);
             assert!(fs::read(&path).unwrap() == *content, "disk {at} does not hold tick {tick}");
         }
