@@ -80,6 +80,7 @@ mod terms;
 pub mod there;
 mod unwanted;
 mod volumes;
+mod writing_home;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

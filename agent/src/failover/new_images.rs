@@ -81,7 +81,8 @@ impl Failover {
     pub(super) async fn renewals(
         &self,
         vm: &VmSpec,
-        (old, mut volumes): (Vec<Image>, Volumes),
+        old: Vec<Image>,
+        mut volumes: Volumes,
         mut disks: Vec<DiskSpec>,
         mut objections: Objections,
     ) -> Result<(Vec<Renewal>, Volumes), Refusal> {

@@ -143,7 +143,7 @@ impl Failover {
         let mut wanted = disks.clone();
         wanted.retain(|disk| !stand_ins.contains(&disk.target));
         let defines_vms = self.node.vms.defines_vms().await?;
-        let (is_whole, mut notes) = match self.plan_images(spec, old, (disks, wanted)).await {
+        let (is_whole, mut notes) = match self.plan_images(spec, old, disks, wanted).await {
             Ok(planned) => planned,
             Err(why) if !defines_vms => return Ok(vec![from_replica(&why)]),
             Err(why) => (false, vec![from_replica(&why)]),
@@ -160,10 +160,11 @@ impl Failover {
         &self,
         vm: &VmSpec,
         mut old: Vec<Image>,
-        (disks, wanted): (Vec<DiskSpec>, Vec<DiskSpec>),
+        disks: Vec<DiskSpec>,
+        wanted: Vec<DiskSpec>,
     ) -> Result<(bool, Vec<String>), Refusal> {
         let count = old.len();
-        let (new, _) = self.renewals(vm, (old.clone(), Volumes::default()), wanted, Objections::new()).await?;
+        let (new, _) = self.renewals(vm, old.clone(), Volumes::default(), wanted, Objections::new()).await?;
         old.retain(|image| new.iter().all(|one| one.disk.target != image.target));
         let (is_whole, mut notes) = (old.len() == count, Vec::new());
         if !old.is_empty() || new.is_empty() {

@@ -93,7 +93,13 @@ impl Failover {
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// The same, and waits until all of them do.
+    /// Lifts the bar of the other nodes on the volumes of `vm`, if there is one.
+    pub(super) async fn lift_bar(&self, vm: VmId) -> Result<(), Refusal> {
+        let Some(left_by) = self.node.state().site.bars.get(&vm).map(|bar| bar.left_by) else { return Ok(()) };
+        self.commit_bar(vm, left_by, &[]).await
+    }
+
+    /// Has the other nodes bar exactly these `volumes` of `vm`, and waits until all of them do.
     pub(super) async fn bar_everywhere(
         &self,
         vm: VmId,

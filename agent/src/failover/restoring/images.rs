@@ -265,7 +265,7 @@ impl Failover {
         if self.node.state().primaries.contains(&vm) {
             let service = self.node.vms.service()?;
             service.close_images(vm).await?;
-            self.commit_bar(vm, PromotionId(0), &[]).await?;
+            self.lift_bar(vm).await?;
             service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await?;
         }
         blocking(move || leftover::remove(&folder).map(drop)).await

@@ -2,11 +2,11 @@
 //!
 //! | step | what this node does |
 //! |---|---|
-//! | `Waiting` | has the other site make the point |
+//! | `Preparing` | has the other site make the point |
 //! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
-//! | `Stopped` | fetches all differences, bars the images, and checks both against each other |
-//! | `Released` | writes them; the other site is not needed for that |
-//! | `Starting`, `Finishing` | starts the VM, and sends its first point |
+//! | `Fetching` | fetches all differences, bars the images, and checks both against each other |
+//! | `Writing` | writes them; the other site is not needed for that |
+//! | `Starting`, `Sending` | starts the VM, and sends its first point |
 
 mod fetching;
 mod images;
@@ -16,7 +16,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
-use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, RunStep, SiteChange};
+use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
@@ -25,6 +25,7 @@ use self::images::Prepared;
 use super::Failover;
 use crate::decide::keep::dating::name_of;
 use crate::decide::site::run::last_step;
+use crate::decide::site::run::restoring::RestoreStep;
 use crate::node::rewind::{self, Made};
 use crate::send::on_demand::Taken;
 
@@ -51,7 +52,7 @@ impl Failover {
     pub(super) fn reconcile_restores(&self, state: &State) {
         for (number, run, row) in state.site.restores() {
             let is_due = row.progress.node.as_ref() == Some(&self.node.name)
-                && !matches!(row.progress.step, RunStep::Booting | RunStep::Booted);
+                && !matches!(RestoreStep::of(row.progress.step), RestoreStep::Booting | RestoreStep::Booted);
             if let Some(primary) = state.primaries.get(&row.vm).filter(|_| is_due).cloned() {
                 let restore = Restore { number, token: run.token, primary, progress: row.progress.clone() };
                 self.work(row.vm, |this| async move { Box::pin(this.restore(&restore)).await });
@@ -67,36 +68,41 @@ impl Failover {
             return Ok(());
         }
         self.step(vm, Step::Preparing, None);
-        let at = |step| before.at(step, self.node.outside.clock.wall());
-        let next = match before.step {
-            RunStep::Waiting => {
+        let at = |step: RestoreStep| before.at(step.stored(), self.node.outside.clock.wall());
+        let next = match RestoreStep::of(before.step) {
+            RestoreStep::Preparing => {
                 let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
                 self.plan_restore(vm, &disks).await?;
                 // The VM is stopped only once the other site has shown that it takes a point.
                 drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
                 let stays_off = self.own_report(vm).await?.state != VmState::Running;
-                Progress { stays_off, ..at(RunStep::Stopping) }
+                Progress { stays_off, ..at(RestoreStep::Stopping) }
             }
-            RunStep::Stopping => self.keep_present(restore).await.map(|()| at(RunStep::Stopped))?,
-            RunStep::Stopped => {
+            RestoreStep::Stopping => self.keep_present(restore).await.map(|()| at(RestoreStep::Fetching))?,
+            RestoreStep::Fetching => {
                 let prepared = self.prepared(restore).await?;
                 self.fetch(restore, &prepared).await?;
                 self.check_images(restore, &prepared).await?;
                 let undo = format!("`landfall vm restore {vm} --point {}` undoes this", prepared.from.sequence);
-                Progress { note: Some(undo), ..at(RunStep::Released) }
+                Progress { note: Some(undo), ..at(RestoreStep::Writing) }
             }
-            RunStep::Released => self.write_images(restore).await.map(|()| at(RunStep::Starting))?,
-            RunStep::Starting => {
+            RestoreStep::Writing => self.write_images(restore).await.map(|()| at(RestoreStep::Starting))?,
+            RestoreStep::Starting => {
                 self.reconcile_lock(vm).await?;
                 if before.stays_off {
-                    at(RunStep::Finishing)
+                    at(RestoreStep::Sending)
                 } else {
                     self.node.vms.power(vm, true).await?;
-                    let booting = at(RunStep::Booting);
+                    let booting = at(RestoreStep::Booting);
                     Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
                 }
             }
-            _ => self.while_wanted(restore, self.senders.point_now(vm, false)).await.map(|_| at(last_step(before)))?,
+            RestoreStep::Sending => {
+                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
+                before.at(last_step(before), self.node.outside.clock.wall())
+            }
+            // The owner watches the guest.
+            RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
         };
         let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)

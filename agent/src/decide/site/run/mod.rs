@@ -5,7 +5,7 @@
 mod moving;
 pub mod moving_in;
 pub mod repeating;
-mod restoring;
+pub mod restoring;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,29 +5,82 @@ use landfall_proto::model::{Progress, RunStep, RunVm};
 
 use super::{FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent};
 
+/// The steps of a restore. A run stores them under the names of a move's steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RestoreStep {
+    /// The other site makes the point, while the VM runs.
+    Preparing,
+    /// The VM shuts down, and its last state becomes the point that undoes the restore.
+    Stopping,
+    /// The differences are fetched and checked.
+    Fetching,
+    /// They are written into the images. From here on the restore cannot be cancelled.
+    Writing,
+    /// The VM is started.
+    Starting,
+    /// Its guest boots.
+    Booting,
+    /// Its guest has booted.
+    Booted,
+    /// Its first point is sent.
+    Sending,
+}
+
+impl RestoreStep {
+    /// The step of a restore that has not ended.
+    pub fn of(stored: RunStep) -> Self {
+        match stored {
+            RunStep::Waiting => Self::Preparing,
+            RunStep::Stopping => Self::Stopping,
+            RunStep::Stopped => Self::Fetching,
+            RunStep::Released => Self::Writing,
+            RunStep::Starting => Self::Starting,
+            RunStep::Booting => Self::Booting,
+            RunStep::Booted => Self::Booted,
+            _ => Self::Sending,
+        }
+    }
+
+    /// The name under which a run stores it.
+    pub fn stored(self) -> RunStep {
+        match self {
+            Self::Preparing => RunStep::Waiting,
+            Self::Stopping => RunStep::Stopping,
+            Self::Fetching => RunStep::Stopped,
+            Self::Writing => RunStep::Released,
+            Self::Starting => RunStep::Starting,
+            Self::Booting => RunStep::Booting,
+            Self::Booted => RunStep::Booted,
+            Self::Sending => RunStep::Finishing,
+        }
+    }
+}
+
 impl Situation<'_> {
     pub(super) fn restoring(&self, row: &RunVm) -> Option<Order> {
-        let (vm, step, signs) = (self.state.vm(row.vm), row.progress.step, self.signs.get(&row.vm));
+        let vm = self.state.vm(row.vm);
+        let step = RestoreStep::of(row.progress.step);
+        let signs = self.signs.get(&row.vm);
         let sender = vm.primary.and_then(|primary| self.state.members.get(&primary.sender?));
         let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_locked();
-        if vm.primary.is_none() || (has_left && step < RunStep::Released) {
+        if vm.primary.is_none() || (has_left && step < RestoreStep::Writing) {
             let remedy = format!("`landfall vm show {}` names the next step", row.vm);
             return self.fail(row, failure("taken_back", "it has left its node, or was failed over", remedy));
         }
         let fault = signs.map_or(Some(node_silent(row)), |signs| signs.fault.clone());
         match (step, fault) {
-            (RunStep::Booting, _) => self.booting(row),
-            (RunStep::Booted, _) => advance(row, self.at(row, RunStep::Finishing), None),
+            (RestoreStep::Booting, _) => self.booting(row),
+            (RestoreStep::Booted, _) => advance(row, self.at(row, RestoreStep::Sending.stored()), None),
             // Half written images have no way but forward.
-            (RunStep::Released, Some(fault)) => self.held_up(row, &self.with_way_out(row, fault), FOR_EVER),
-            (RunStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
-            (RunStep::Starting | RunStep::Finishing, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
+            (RestoreStep::Writing, Some(fault)) => self.held_up(row, &self.with_way_out(row, fault), FOR_EVER),
+            (RestoreStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
+            (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
             (_, Some(fault)) => {
                 let minutes = if fault.is_retryable() { ORDER_MINUTES } else { 0 };
                 self.lasts(row, Refusal { message: format!("{}; nothing is written", fault.message), ..fault }, minutes)
             }
             (_, None) => {
-                let is_long = matches!(step, RunStep::Stopped | RunStep::Released);
+                let is_long = matches!(step, RestoreStep::Fetching | RestoreStep::Writing);
                 let percent = signs?.written_percent.filter(|_| is_long).map(|percent| percent - percent % 10);
                 advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
             }
