@@ -28,90 +28,71 @@
 //! completed by [`ReplicaStore::open`]; what was only staged stays staged, for the caller to commit or drop: whether
 //! it was acknowledged is not known here.
 //!
+//! | folder | what it is for |
+//! |---|---|
+//! | `receiving` | change sets, first copies and seeds become points |
+//! | `chains` | the qcow2 files of the points, and merging them |
+//! | `reading` | points and their differences are read out |
+//! | `trail` | the change sets that are kept for a rewind |
+//! | `copying` | the folder goes to another node |
+//! | `damage` | reading back, and repairing |
+//! | `failovers` | runs, branches, and the record of a VM's own images |
+//!
 //! Everything here blocks on disk IO and nothing needs a runtime. A [`ReplicaStore`] is used by one caller at a time;
 //! [`PinnedPoint`] and [`CopySource`] read beside it, from any thread.
 
-pub mod agreed;
-pub mod alike;
-pub mod base;
-pub mod branch;
-mod branch_disks;
-pub mod chain;
-pub mod changes;
-mod check;
-pub mod closing;
-pub mod copy;
-pub mod diff;
-pub mod export;
-pub mod fill;
-mod fold;
-mod folding;
-pub mod import;
-pub mod landing;
+mod chains;
+mod copying;
+mod damage;
+mod failovers;
 pub mod layout;
 pub mod leftover;
-pub mod local;
 pub mod manifest;
-mod moved;
-mod moving_in;
-pub mod old_images;
 mod opening;
 pub mod pins;
-pub mod proofs;
-mod read_back;
-mod rehash;
-pub mod repair;
-pub mod retention;
-mod rewrite;
-pub mod run;
-pub mod stage;
+mod reading;
+mod receiving;
 pub mod store;
-pub mod sweep;
 pub mod trail;
-mod untouched;
-mod verify;
 
-#[cfg(test)]
-mod agreed_tests;
-#[cfg(test)]
-mod chain_tests;
 #[cfg(test)]
 mod fault_tests;
 #[cfg(test)]
 mod figures_tests;
 #[cfg(test)]
-mod head_tests;
-#[cfg(test)]
-mod import_tests;
-#[cfg(test)]
 mod kill_tests;
 #[cfg(test)]
 mod matrix_tests;
 #[cfg(test)]
-mod moved_tests;
-#[cfg(test)]
-mod rehash_tests;
-#[cfg(test)]
-mod removal_tests;
-#[cfg(test)]
-mod rewrite_tests;
-#[cfg(test)]
-mod run_tests;
-#[cfg(test)]
-mod session_tests;
-#[cfg(test)]
 mod test_primary;
-#[cfg(test)]
-mod thin_tests;
-#[cfg(test)]
-mod verify_tests;
 
-pub use agreed::StagedLog;
-pub use alike::Similar;
-pub use copy::CopySource;
-pub use export::{ExportReport, PinnedPoint};
-pub use import::{CopyStep, Import};
+pub use chains::base;
+pub use chains::chain;
+pub use chains::retention;
+pub use copying::alike;
+pub use copying::alike::Similar;
+pub use copying::copy;
+pub use copying::copy::CopySource;
+pub use copying::import;
+pub use copying::import::{CopyStep, Import};
+pub use damage::proofs;
+pub use damage::repair;
+pub use damage::sweep;
+pub use failovers::branch;
+pub use failovers::closing;
+pub use failovers::old_images;
+pub use failovers::run;
+pub use failovers::run::{NetworkPlaces, RunFolder};
 pub use manifest::{DiskEntry, Manifest, PointEntry};
-pub use run::{NetworkPlaces, RunFolder};
-pub use stage::{Begun, SHRUNK_REMEDY};
+pub use reading::changes;
+pub use reading::diff;
+pub use reading::export;
+pub use reading::export::{ExportReport, PinnedPoint};
+pub use receiving::agreed;
+pub use receiving::agreed::StagedLog;
+pub use receiving::fill;
+pub use receiving::landing;
+pub use receiving::local;
+pub use receiving::stage;
+pub use receiving::stage::{Begun, SHRUNK_REMEDY};
 pub use store::{Epochs, ReplicaState, ReplicaStore, check_acknowledged, make_folder};

@@ -11,7 +11,7 @@ use landfall_proto::Refusal;
 use super::leg::{self, LOGS, TICKS};
 use super::tick::RECORD_BYTES;
 use super::{Leg, Tick, Trail};
-use crate::folder::import::Import;
+use crate::folder::copying::import::Import;
 use crate::image::durable;
 
 /// How many logs are asked for in one go.

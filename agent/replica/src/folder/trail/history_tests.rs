@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::tests::Holder;
-use crate::folder::changes::changes;
+use crate::folder::reading::changes::changes;
 use crate::folder::test_primary::{check_points, listed};
 use crate::image::change_set::ChangeSetWriter;
 use crate::image::restore::RestoredDisk;

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::tick::{RECORD_BYTES, Tick};
 use super::{Trail, record_cut};
-use crate::folder::{chain, leftover};
+use crate::folder::chains::chain;
+use crate::folder::leftover;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::durable::{self, fault};
 use crate::image::extent;

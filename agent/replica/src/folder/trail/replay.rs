@@ -12,13 +12,13 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Leg, Tick};
-use crate::folder::chain::{Overlay, PointDisk};
-use crate::folder::export::PinnedPoint;
+use crate::folder::chains::chain::{Overlay, PointDisk};
+use crate::folder::damage::verify::range_of;
 use crate::folder::manifest::{DiskEntry, POINTS_MAX, PointEntry};
 use crate::folder::pins::Replaying;
-use crate::folder::read_back::sound_leaves;
+use crate::folder::reading::export::PinnedPoint;
+use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::store::ReplicaStore;
-use crate::folder::verify::range_of;
 use crate::image::index::UNKNOWN;
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::tree::{self, Hash, LEAF_BYTES};

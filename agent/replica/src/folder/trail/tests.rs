@@ -7,9 +7,10 @@ use proptest::prelude::*;
 
 use super::tick::RECORD_BYTES;
 use super::*;
+use crate::folder::chains::chain;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
-use crate::folder::{Import, ReplicaStore, chain};
+use crate::folder::{Import, ReplicaStore};
 use crate::image::durable::faults;
 
 /// The setting `rewind`, in seconds.
@@ -231,7 +232,7 @@ fn a_tick_that_does_not_get_its_root_is_no_point() {
     }
     let path = holder.store.folder().join(&holder.store.manifest().points[0].disks[0].file);
     durable::set_read_only(&path, false).unwrap();
-    crate::folder::base::Base::open(&path, 400_000).unwrap().write(9000, b"rot").unwrap();
+    crate::folder::chains::base::Base::open(&path, 400_000).unwrap().write(9000, b"rot").unwrap();
     assert_eq!(holder.make(2).expect_err("it is listed").code, "damaged");
 }
 

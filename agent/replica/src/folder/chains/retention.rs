@@ -1,0 +1,178 @@
+//! Keeping as many points as were asked for: the oldest is de-listed first, then its base takes over the next overlay.
+//! The head, a newest point that does not stay, is taken off the list by the point that follows it, in the same step.
+//!
+//! What is left to do after a crash shows in the files: the oldest listed point must be a base without anything below
+//! it. While it is not, the overlay right above the base is merged into it and the base takes the overlay's name, so
+//! that the overlays above stay true. Pinned points are not de-listed; what is newer waits with them.
+
+use std::collections::BTreeSet;
+
+use landfall_proto::model::PointName;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+
+use super::chain;
+use crate::folder::layout::{
+    LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name,
+};
+use crate::folder::manifest::{PointEntry, RECOVERY_POINTS_MAX};
+use crate::folder::store::{ReplicaStore, list};
+use crate::folder::trail::TICK;
+use crate::image::durable;
+use crate::image::leaves::hashed_pages;
+
+impl ReplicaStore {
+    /// De-lists what is too many, completes merges that were begun, and removes files that nothing refers to.
+    pub(in crate::folder) fn retain(&mut self) -> Result<(), Refusal> {
+        if self.shared.has_trail() {
+            self.reconcile_trail();
+        }
+        let before = self.manifest.points.clone();
+        self.unlist_heads();
+        if self.manifest.points != before
+            && let Err(refusal) = self.save()
+        {
+            self.manifest.points = before;
+            return Err(refusal);
+        }
+        // The others give way to retained points, so that chains get no deeper.
+        let retained = self.of_chain().filter(|(_, point)| self.shared.is_retained(point.sequence)).count();
+        let room = usize::from(RECOVERY_POINTS_MAX).saturating_sub(retained);
+        let keep = usize::from(self.manifest.recovery_points).min(room) + 1;
+        while let Some(at) = self.next_to_go(keep) {
+            self.change_points(|points| drop(points.remove(at)))?;
+        }
+        self.reconcile_oldest()?;
+        self.fold()?;
+        self.collect()?;
+        self.record_stamps()
+    }
+
+    /// Removes those of `points` that are listed, because a person has named them. Refused as a whole if one is needed.
+    pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
+        let refused = |message: String, remedy: &str| {
+            Err(Refusal::new(Class::Refused, "point_needed", message).field("point").remedy(remedy))
+        };
+        let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
+        let newest = self.manifest.newest().map(|point| point.sequence);
+        for number in self.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
+            if Some(number) == newest {
+                return refused(format!("point {number} is the newest"), "remove older ones");
+            }
+            if self.shared.is_read(number) {
+                let remedy = "end the test, failover, export or copy that reads it, or remove other points";
+                return refused(format!("point {number} is in use"), remedy);
+            }
+            if self.shared.is_base(number) {
+                let remedy = "`landfall failover status VM` shows the branch; discard it first, or remove other points";
+                return refused(format!("a branch is based on point {number}"), remedy);
+            }
+        }
+        if self.applying.is_some() {
+            let remedy = "repeat the command; if the storage is full, remove points of another VM first";
+            return refused("a change set is being applied to these points".to_owned(), remedy);
+        }
+        self.check_untouched()?;
+        self.change_points(|points| points.retain(|point| !is_named(point)))?;
+        self.retain()
+    }
+
+    /// The listed points with their places, without those that were made of ticks: these displace none.
+    fn of_chain(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
+        let asides: Vec<u64> = self.asides().collect();
+        self.manifest.points.iter().enumerate().filter(move |(_, point)| !asides.contains(&point.sequence))
+    }
+
+    /// The place of the oldest point, if more than `keep` are listed and nobody reads it. Retained points do not count:
+    /// what goes above one of them is folded into the next point.
+    fn next_to_go(&self, keep: usize) -> Option<usize> {
+        let counted: Vec<_> = self.of_chain().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
+        let (at, oldest) = counted.first().filter(|_| counted.len() > keep)?;
+        (!self.shared.is_pinned(oldest.sequence)).then_some(*at)
+    }
+
+    /// Takes points off the list that do not stay: those that have a newer one and that nobody reads. What they were
+    /// counts with the next one. For the caller to save.
+    pub(in crate::folder) fn unlist_heads(&mut self) {
+        let mut points = std::mem::take(&mut self.manifest.points);
+        let newest = points.last().map(|point| point.sequence);
+        let mut carried = 0;
+        points.retain_mut(|point| {
+            let listed = point.stays || Some(point.sequence) == newest || self.shared.is_pinned(point.sequence);
+            if listed {
+                point.bytes += std::mem::take(&mut carried);
+            } else {
+                carried += point.bytes;
+            }
+            listed
+        });
+        self.manifest.points = points;
+    }
+
+    /// Makes each disk of the oldest listed point a base of its own.
+    fn reconcile_oldest(&mut self) -> Result<(), Refusal> {
+        let Some(oldest) = self.manifest.points.first() else { return Ok(()) };
+        let layout = self.layout();
+        for disk in &oldest.disks {
+            loop {
+                let names = chain::chain(layout, &disk.file)?;
+                let [.., overlay, base] = names.as_slice() else { break };
+                if self.is_fork(base, overlay)? && !planted::is(Bug::ForkMerged) {
+                    break;
+                }
+                let merged = chain::merge(layout, base, overlay)?;
+                let _names = self.shared.renaming();
+                durable::rename(&merged, &layout.path(overlay))?;
+                durable::sync_folder(layout.folder())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a listed point shows `base` without `overlay`. That is so if one of the two sides was made of a tick.
+    fn is_fork(&self, base: &String, overlay: &String) -> Result<bool, Refusal> {
+        if !list(self.layout())?.iter().any(|name| name.contains(TICK)) {
+            return Ok(false);
+        }
+        for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
+            let names = chain::chain(self.layout(), &disk.file)?;
+            if names.contains(base) && !names.contains(overlay) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
+    pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
+        let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
+        for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
+            // A chain that cannot be followed says nothing about what it needs: nothing is removed then.
+            let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
+            wanted.extend(names);
+            wanted.insert(disk.leaves.clone());
+        }
+        for disk in self.manifest.newest().iter().flat_map(|point| &point.disks) {
+            wanted.insert(index_name(&disk.target));
+        }
+        wanted.extend(self.moved.keys().map(index_name));
+        for disk in &self.manifest.filling {
+            wanted.extend([index_name(&disk.target), filling_name(&disk.target)]);
+        }
+        let staged = self.staging.as_ref().map(|staging| &staging.set);
+        for set in staged.into_iter().chain(&self.applying) {
+            wanted.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
+        }
+        let large = self.manifest.newest().into_iter().flat_map(|point| &point.disks);
+        wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_name(&disk.target)));
+        let layout = self.layout();
+        let is_wanted = |name: &String| wanted.contains(name) || (name.contains(TICK) && self.shared.is_replaying());
+        for name in list(layout)?.iter().filter(|name| is_ours(name) && !is_wanted(name)) {
+            match disk_of_leaves(name).map(|disk| spare_name(&disk)).filter(|spare| wanted.contains(spare)) {
+                Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
+                None => durable::remove(&layout.path(name))?,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,10 @@
+//! Finding damage in a replica's files, and repairing it from another copy.
+
+pub mod proofs;
+pub mod repair;
+pub mod sweep;
+pub(super) mod untouched;
+pub(super) mod verify;
+
+#[cfg(test)]
+mod verify_tests;

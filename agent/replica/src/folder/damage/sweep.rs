@@ -1,0 +1,198 @@
+//! Reading all of a replica back, a slice at a time, while its points come and go.
+//!
+//! Points live for hours and a large replica takes days to read, so neither age nor cursor can belong to a point. The
+//! cursor is a place in the disks, and a slice reads that range in every file that a listed point shows. Merges and folds
+//! move bytes between files but never to another place of the disk, so the cursor holds through them.
+
+use std::ops::Range;
+use std::time::UNIX_EPOCH;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+use super::verify::range_of;
+use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
+use crate::folder::layout::{LOCK, Layout, SWEEP};
+use crate::folder::manifest::{DiskEntry, PointEntry};
+use crate::folder::store::ReplicaStore;
+use crate::folder::trail::LogCursor;
+use crate::image::durable;
+use crate::image::index::HashIndex;
+use crate::image::source::Readable;
+use crate::image::tree::{self, LEAF_BYTES};
+
+/// The most leaves of a slice, 1 GiB of a disk: holes are not read, but their hashes are.
+const SLICE_LEAVES: u64 = 16_384;
+
+/// How far a replica is read back. It has a file of its own, because older versions drop proofs with unknown fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::folder) struct Sweep {
+    /// Every byte was read or written at this time or later.
+    since: UnixMillis,
+    /// Where the reading goes on, if one is under way.
+    cursor: Option<Cursor>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Cursor {
+    began: UnixMillis,
+    /// Disks are read in the order of their names.
+    disk: DiskTarget,
+    leaf: u64,
+    /// The trail is read after the disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    logs: Option<LogCursor>,
+}
+
+/// What a slice gave.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Slice {
+    /// Bytes that were read from the files.
+    pub bytes: u64,
+    /// A point that does not match its leaf hashes there. The cursor stays until that point was read whole.
+    pub mismatch: Option<u64>,
+}
+
+impl Sweep {
+    /// A replica that was never read back is as old as its folder, whose lock file is never written. Blocks.
+    pub(in crate::folder) fn load(layout: &Layout) -> Self {
+        let stored = std::fs::read(layout.path(SWEEP)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        stored.unwrap_or_else(|| {
+            let made = std::fs::metadata(layout.path(LOCK)).and_then(|lock| lock.modified()).ok();
+            let millis = made.and_then(|made| made.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+            Self { since: UnixMillis(millis.unwrap_or_default()), cursor: None }
+        })
+    }
+}
+
+impl ReplicaStore {
+    /// When the oldest byte was last read back, or else written; `None` without a point.
+    pub fn read_back_at(&self) -> Option<UnixMillis> {
+        self.manifest.newest().map(|_| self.sweep.since)
+    }
+
+    /// Reads the next slice back, about `budget` bytes of each point at most; `now` is the wall clock. Blocks.
+    pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
+        self.check_whole()?;
+        let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
+        let Some(first) = targets().min() else { return Ok(Slice::default()) };
+        let Cursor { began, disk, leaf, logs } =
+            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0, logs: None });
+        // A clock may have been set back.
+        let began = began.min(now);
+        if let Some(from) = logs {
+            let mut left = budget;
+            let logs = self.trail().read_back(from, began, &mut left)?;
+            self.sweep_on(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
+            return Ok(Slice { bytes: budget - left, mismatch: None });
+        }
+        let shown: Vec<_> = self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
+        let leaves = shown.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
+        let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES)));
+        for (at, (point, entry)) in shown.iter().enumerate().filter(|(_, (point, _))| !self.is_judged(point, began)) {
+            let below = shown[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
+            // What cannot be read does not match either: reading the point whole says what is wrong.
+            if !matches(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
+                (slice.mismatch, range.end) = (Some(point.sequence), leaf);
+                break;
+            }
+        }
+        let next = match range.end < leaves {
+            true => Some((disk.clone(), range.end)),
+            false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
+        };
+        let cursor = match next {
+            Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
+            None => self.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
+        };
+        self.sweep_on(began, cursor).map(|()| slice)
+    }
+
+    /// Without a `cursor`, the reading that `began` has ended.
+    fn sweep_on(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
+        self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
+        // A power cut may lose it: then more is read again.
+        let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
+        durable::replace_lightly(&self.layout().path(SWEEP), &bytes)
+    }
+
+    /// Whether there is nothing to learn of a point: it is damaged, or was read whole since `began`.
+    fn is_judged(&self, point: &PointEntry, began: UnixMillis) -> bool {
+        self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
+    }
+}
+
+/// Whether the `leaves` of `entry` have their hashes, as far as it does not show them out of the files of `below`, the
+/// point before. Ends `leaves` early once `budget` is spent, and adds what it read to `bytes`.
+fn matches(
+    layout: &Layout,
+    (entry, below): (&DiskEntry, Option<&DiskEntry>),
+    leaves: &mut Range<u64>,
+    budget: u64,
+    bytes: &mut u64,
+) -> Result<bool, Refusal> {
+    let own = leaves.start..leaves.end.min(tree::node_count(entry.bytes, LEAF_BYTES));
+    if own.is_empty() || below == Some(entry) {
+        return Ok(true);
+    }
+    let hashes = |disk: &DiskEntry| {
+        let index =
+            HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
+        index.stored(own.start, own.end - own.start).map(|stored| (index, stored))
+    };
+    let ((index, wanted), files) = (hashes(entry)?, chain::chain(layout, &entry.file)?);
+    let mut is_own = vec![true; wanted.len()];
+    if let Some(below) = below
+        && let Some(layers) = files.iter().position(|name| *name == below.file)
+        && let Ok((_, before)) = hashes(below)
+    {
+        // By the hashes as well: damaged tables may have lost a cluster.
+        is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
+        for name in &files[..layers] {
+            mark_clusters(&OwnClusters::open(&layout.path(name))?, &own, &mut is_own)?;
+        }
+    }
+    let (content, mut buffer) = (PointDisk::open(layout, &entry.file, entry.bytes)?, vec![0; LEAF_BYTES as usize]);
+    let (most, mut run) = (bytes.saturating_add(budget), (false, 0));
+    let end = range_of(entry, own.end - 1).end;
+    for ((leaf, wanted), _) in own.clone().zip(&wanted).zip(is_own).filter(|(_, is_own)| *is_own) {
+        let range = range_of(entry, leaf);
+        if run.1 <= range.start {
+            let found = content.run_at(range.start, end - range.start)?;
+            run = (found.hole, range.start + found.length);
+        }
+        let data = &mut buffer[..(range.end - range.start) as usize];
+        let is_hole = run.0 && range.end <= run.1;
+        if !is_hole {
+            content.read_at(range.start, data)?;
+            *bytes += data.len() as u64;
+        }
+        if !index.agrees(leaf, *wanted, (!is_hole).then_some(data)) {
+            return Ok(false);
+        }
+        if *bytes >= most {
+            leaves.end = leaf + 1;
+            break;
+        }
+    }
+    Ok(wanted.len() as u64 == own.end - own.start)
+}
+
+/// Marks those of `leaves` in which `layer` has a cluster.
+fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -> Result<(), Refusal> {
+    let mut at = leaves.start * LEAF_BYTES;
+    while at < leaves.end * LEAF_BYTES {
+        let (own, end) = layer.run_at(at)?;
+        if own {
+            let (from, until) = (at / LEAF_BYTES - leaves.start, end.div_ceil(LEAF_BYTES) - leaves.start);
+            marks.iter_mut().take(until as usize).skip(from as usize).for_each(|mark| *mark = true);
+        }
+        at = end;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "sweep_tests.rs"]
+mod tests;

@@ -1,0 +1,131 @@
+//! The disks of a branch: exporting them, and beginning a run with a copy of them. The branch itself never changes.
+//!
+//! No hash covers what a VM has written into a branch, so nothing here is verified. Everything blocks.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::PromotionId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+
+use super::branch::{Branch, described_in};
+use super::run::IMAGES;
+use crate::folder::layout::Layout;
+use crate::folder::reading::export::{Progress, refuse_existing, write_sparse};
+use crate::folder::store::ReplicaStore;
+use crate::image::durable::{self, fault};
+use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow2};
+
+/// What is read at a time.
+const PIECE: u64 = 16 * LEAF_BYTES;
+
+/// The file that names the branch with whose disks the run `id` begins.
+pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
+    layout.path(&format!("origin-{id}"))
+}
+
+fn unusable(branch: PromotionId, why: &str) -> Refusal {
+    Refusal::new(Class::Refused, "branch_unusable", format!("branch {branch} {why}"))
+        .field("branch")
+        .remedy("`landfall failover status VM` lists its files, which `qemu-img` reads")
+}
+
+impl Branch {
+    /// The image of each disk. Refused if it has other files than those of `own_disks`: a snapshot may lie above an image.
+    pub fn disks(&self, own_disks: &[&str]) -> Result<Vec<Image>, Refusal> {
+        let mut disks = Vec::new();
+        for path in &self.files {
+            let name = path.strip_prefix(self.folder.join(IMAGES)).ok().and_then(Path::to_str).unwrap_or_default();
+            if name.split_once('.').is_some_and(|(disk, _)| own_disks.contains(&disk)) {
+                continue;
+            }
+            let (target, format, bytes) = match name.rsplit_once('.') {
+                Some((target, "qcow2")) => (target, ImageFormat::Qcow2, qcow2::inspect(path)?.bytes),
+                Some((target, "raw")) => (
+                    target,
+                    ImageFormat::Raw,
+                    fs::metadata(path).map_err(|error| fault("inspect", path, &error))?.len(),
+                ),
+                _ => return Err(unusable(self.id, &format!("has the file {}", quoted(&path.to_string_lossy())))),
+            };
+            disks.push(Image { target: target.parse()?, path: path.clone(), format, bytes });
+        }
+        Ok(disks)
+    }
+
+    /// Writes one raw image a disk into `folder`, and returns them. Refuses to replace a file.
+    pub fn export(&self, own_disks: &[&str], folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+        let disks = self.disks(own_disks)?;
+        fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
+        let files: Vec<PathBuf> = disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
+        refuse_existing(&files)?;
+        let mut all = disks.iter().zip(&files);
+        let written = all.try_for_each(|(disk, file)| copy_as_raw(disk, &durable::temporary(file), &mut |_| Ok(())));
+        if written.is_err() {
+            files.iter().for_each(|file| _ = durable::remove(&durable::temporary(file)));
+        }
+        written?;
+        files.iter().try_for_each(|file| durable::rename(&durable::temporary(file), file))?;
+        durable::sync_folder(folder).map(|()| files)
+    }
+
+    /// Copies the disk `target` to `path`, a run's image. Returns false if the branch has it as its point does.
+    pub(super) fn copy_disk(&self, target: &DiskTarget, path: &Path, progress: Progress<'_>) -> Result<bool, Refusal> {
+        let images = self.folder.join(IMAGES);
+        let own = images.join(path.file_name().unwrap_or_default());
+        if links::is_empty(&images.join(format!("{target}.qcow2"))) {
+            return Ok(false);
+        }
+        let bytes = fs::metadata(&own).map_err(|_| unusable(self.id, &format!("has no image of disk {target}")))?.len();
+        // As a file, so that an overlay stays one: its base has the same name from both folders.
+        copy_as_raw(&Image { target: target.clone(), path: own, format: ImageFormat::Raw, bytes }, path, progress)?;
+        Ok(true)
+    }
+}
+
+/// Writes what `image` shows to `path`, sparse and synced.
+fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(), Refusal> {
+    let source = Source::open(image)?;
+    let file = durable::create(path)?;
+    file.set_len(image.bytes).map_err(|error| fault("write", path, &error))?;
+    let mut buffer = vec![0; PIECE as usize];
+    let mut offset = 0;
+    while offset < image.bytes {
+        let run = source.run_at(offset, image.bytes - offset)?;
+        let end = offset + run.length;
+        while !run.hole && offset < end {
+            let piece = &mut buffer[..PIECE.min(end - offset) as usize];
+            source.read_at(offset, piece)?;
+            write_sparse(&file, offset, piece).map_err(|error| fault("write", path, &error))?;
+            offset += piece.len() as u64;
+            progress(offset)?;
+        }
+        offset = end;
+    }
+    durable::sync(&file, path)
+}
+
+/// The branch with whose disks the run `id` begins, if it does.
+pub(super) fn origin(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+    let path = origin_file(layout, id);
+    let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
+    let branch: PromotionId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
+    let found = described_in(layout.folder()).into_iter().find(|found| found.id == branch);
+    found.map(Some).ok_or_else(|| {
+        unusable(branch, "is gone").remedy("end this with `landfall failover cancel VM` or `test --stop`")
+    })
+}
+
+impl ReplicaStore {
+    /// Has the run `id`, which is about to be committed, begin with the disks of `branch` instead of its point's.
+    pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
+        if !self.branches.contains_key(&branch.id) {
+            let remedy = format!("write its disks out: `landfall point export VM DIR --branch {}`", branch.id);
+            return Err(unusable(branch.id, "lies beside the replica, which a copy has replaced since").remedy(remedy));
+        }
+        branch.disks(own_disks)?;
+        durable::replace(&origin_file(self.layout(), id), branch.id.to_string().as_bytes())
+    }
+}

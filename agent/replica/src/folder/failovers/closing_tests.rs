@@ -1,0 +1,178 @@
+use std::os::unix::fs::FileExt;
+
+use landfall_proto::model::PointName;
+
+use super::super::branch::{Branch, described};
+use super::super::run::{has_failovers, tests_in};
+use super::*;
+use crate::evidence::{FileUse, User};
+use crate::folder::copying::import::Import;
+use crate::folder::test_primary::{Primary, VM, check_points, listed};
+
+const RUN: PromotionId = PromotionId(0xabc);
+const WEEK: UnixMillis = UnixMillis(1000);
+
+/// A replica with a run of one disk.
+struct Site {
+    _folder: tempfile::TempDir,
+    store: ReplicaStore,
+    image: PathBuf,
+}
+
+impl Site {
+    fn new(is_test: bool, is_raw: bool) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let mut primary = Primary::new(&folder.path().join("scratch"), &[300_032], 11);
+        let mut store = ReplicaStore::open(&folder.path().join("replica"), VM).unwrap();
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+        let point = store.manifest().points[0].clone();
+        let run = store.begin_run(RUN, PointName { sequence: 1, root: point.root }, is_test).unwrap();
+        run.make(&|_| is_raw, &mut |_| Ok(())).unwrap();
+        run.record_start("boot").unwrap();
+        let image = run.image(&point.disks[0].target, is_raw);
+        fs::write(image.with_file_name("machine.nvram"), "variables").unwrap();
+        Self { _folder: folder, store, image }
+    }
+
+    /// The branch that the run leaves.
+    fn close(&mut self, end: &End, uses: Uses) -> Option<Branch> {
+        let why = self.store.close_run(RUN, end, &Host { uses, own_disks: &["machine"] }).unwrap();
+        let branch = described(self.store.folder()).pop();
+        assert_eq!((why.is_some(), self.store.runs().len()), (branch.is_some(), 0));
+        branch
+    }
+
+    fn used(&self) -> Uses {
+        Ok(vec![FileUse::named(self.image.clone(), &User::Vm(VM, "other".into()))])
+    }
+
+    fn stamp(&self) -> FileStamp {
+        FileStamp::of(&self.image).unwrap().unwrap()
+    }
+}
+
+fn unused() -> Uses {
+    Ok(Vec::new())
+}
+
+/// Writes a file as a guest does a moment later.
+fn write_later(path: &Path) {
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(b"guest", 0).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() + std::time::Duration::from_secs(1)).unwrap();
+}
+
+#[test]
+fn what_a_cancelled_vm_wrote_stays_until_its_date_and_longer_if_it_is_written_again() {
+    assert_eq!(Site::new(false, false).close(&End::Cancelled(WEEK), unused()), None, "it wrote nothing");
+
+    let mut site = Site::new(false, true);
+    let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
+    assert_eq!((branch.expires_at, branch.files.len()), (Some(WEEK), 2));
+    assert!(branch.expired(UnixMillis(999), &unused()).is_err());
+    assert!(branch.expired(WEEK, &unused()).is_ok());
+    write_later(branch.files.last().unwrap());
+    assert!(branch.expired(WEEK, &unused()).is_err());
+
+    let evidence = branch.discarded(&unused()).unwrap();
+    fs::write(branch.folder.join("late"), "put there after the decision").unwrap();
+    assert!(site.store.drop_branch(RUN, &evidence).is_err());
+    assert!(site.store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
+    assert!(!branch.folder.exists());
+}
+
+#[test]
+fn after_a_failback_only_what_the_point_has_is_removed() {
+    let mut site = Site::new(false, true);
+    site.store.record_taken(RUN, false, &[site.stamp()]).unwrap();
+    assert_eq!(site.close(&site.store.end_by(RUN).unwrap(), unused()), None);
+    assert!(!site.image.exists());
+
+    let changes: [fn(&Path); 2] = [write_later, |image| fs::write(image.with_file_name("added.raw"), "data").unwrap()];
+    for change in changes {
+        let mut site = Site::new(false, true);
+        let end = End::Left(vec![site.stamp()]);
+        change(&site.image);
+        assert_eq!(site.close(&end, unused()).unwrap().expires_at, None);
+    }
+
+    // The last release named no image.
+    let mut site = Site::new(false, true);
+    fs::write(site.store.folder().join(format!("taken-{RUN}")), "").unwrap();
+    assert!(site.close(&site.store.end_by(RUN).unwrap(), unused()).is_some());
+}
+
+#[test]
+fn an_image_that_another_vm_has_keeps_its_path_however_its_run_ends() {
+    for end in [End::Test(WEEK), End::Cancelled(WEEK), End::GaveWay, End::Left(Vec::new())] {
+        let mut site = Site::new(matches!(end, End::Test(_)), false);
+        let branch = site.close(&end, site.used()).unwrap();
+        assert!(branch.files.contains(&site.image) && branch.expires_at.is_none(), "{end:?}: {branch:?}");
+        assert_eq!(branch.discarded(&site.used()).unwrap_err().code, IN_USE);
+
+        let Site { _folder, store, image } = site;
+        let replica = store.folder().to_owned();
+        drop(store);
+        let mut store = ReplicaStore::open(&replica, VM).unwrap();
+        assert!(store.runs().is_empty() && tests_in(&replica).is_empty() && !has_failovers(&replica));
+        let listing = store.copy_source(false).unwrap().listing().clone();
+        assert_eq!(Import::begin(&replica, VM, listing).err().unwrap().code, IN_USE, "a copy would take its place");
+        assert!(store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
+        assert!(!image.exists() && store.branches().is_empty());
+    }
+}
+
+#[test]
+fn the_images_of_a_test_stay_only_while_nobody_can_tell_who_uses_them() {
+    assert_eq!(Site::new(true, true).close(&End::Test(WEEK), unused()), None);
+
+    let mut site = Site::new(true, true);
+    let unknown = || Err(Refusal::not_found("vm", "any"));
+    let branch = site.close(&End::Test(WEEK), unknown()).unwrap();
+    assert!(site.image.exists() && branch.expired(WEEK, &unknown()).is_err());
+    assert!(branch.expired(WEEK, &unused()).is_ok());
+}
+
+#[test]
+fn a_run_begins_with_a_copy_of_an_overlay_of_a_branch_and_never_without_it() {
+    let mut site = Site::new(false, false);
+    let mut write = std::process::Command::new("qemu-io");
+    if !write.args(["-c", "write -P 7 4k 4k"]).arg(&site.image).output().is_ok_and(|done| done.status.success()) {
+        return landfall_kit::say_skipped("a run from a branch", "it needs qemu-io");
+    }
+    let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
+    let exported = fs::read(&branch.export(&["machine"], &site._folder.path().join("out")).unwrap()[0]).unwrap();
+    assert!(exported[4096..8192] == [7; 4096]);
+    assert_eq!(branch.disks(&[]).unwrap_err().code, "branch_unusable", "a file that may be a snapshot");
+
+    let point = PointName { sequence: 1, root: site.store.manifest().points[0].root };
+    let [first, second] = [1, 2].map(|id| {
+        site.store.begin_from(PromotionId(id), &branch, &["machine"]).unwrap();
+        site.store.begin_run(PromotionId(id), point, false).unwrap()
+    });
+    first.make(&|_| false, &mut |_| Ok(())).unwrap();
+    assert!(site.store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
+    assert_eq!(second.make(&|_| false, &mut |_| Ok(())).unwrap_err().code, "branch_unusable");
+
+    site.store.close_run(PromotionId(1), &End::GaveWay, &Host { uses: unused(), own_disks: &[] }).unwrap();
+    let copy = described(site.store.folder()).remove(0).export(&[], &site._folder.path().join("again")).unwrap();
+    assert!(fs::read(&copy[0]).unwrap() == exported);
+}
+
+#[test]
+fn a_failover_that_becomes_final_leaves_a_test_its_point() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[300_032], 11);
+    let mut store = ReplicaStore::open(&folder.path().join("replica"), VM).unwrap();
+    store.set_recovery_points(4).unwrap();
+    for _ in 0..3 {
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+    }
+    let point = PointName { sequence: 1, root: store.manifest().points[0].root };
+    drop(store.begin_run(RUN, point, true).unwrap());
+    store.retain_only(3).unwrap();
+    assert_eq!(listed(&store), [1, 3]);
+    check_points(&store, &primary.history);
+}

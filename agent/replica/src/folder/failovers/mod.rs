@@ -1,0 +1,11 @@
+//! What failovers add to a replica's folder: their images, their branches, and the record of a VM's own images.
+
+pub mod branch;
+pub(super) mod branch_disks;
+pub mod closing;
+pub(super) mod moving_in;
+pub mod old_images;
+pub mod run;
+
+#[cfg(test)]
+mod run_tests;

@@ -1,0 +1,417 @@
+//! The images that a VM had on this node before it left, and bringing them up to a point so that it runs from them again.
+//!
+//! The record says what each image holds. It says "unknown" before the first byte is written, and names the new point only
+//! after all that was written has been read back from the disk. After a crash the image is compared with the point, leaf
+//! by leaf. Everything here blocks.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::model::{DiskSpec, PointName, PromotionId};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::branch;
+use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
+use crate::folder::manifest::DiskEntry;
+use crate::folder::reading::diff::disk_difference;
+use crate::folder::reading::export::{PinnedPoint, Progress};
+use crate::folder::reading::read_back::{self, sound_leaves};
+use crate::folder::store::ReplicaStore;
+use crate::image::durable::{self, fault};
+use crate::image::indirect::{network_name, stored_in};
+use crate::image::qemu::{self, Writable};
+use crate::image::unchanged::{Volumes, uncache};
+use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links};
+
+const RECORD: &str = "old-images";
+
+/// What is known of a VM's old images.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OldImages {
+    /// The failover by which the VM left.
+    pub left_by: PromotionId,
+    /// The point that was made of the images, until it has been read back.
+    #[serde(rename = "unheld")]
+    unverified: Option<PointName>,
+    /// Whether that point was made the branch `left_by`. If the branch is gone, it was discarded or has expired.
+    pub is_held: bool,
+    /// Whether the other site got all that the images held, so that the branch expires.
+    #[serde(default)]
+    pub was_sent: bool,
+    images: Vec<OldImage>,
+    #[serde(skip)]
+    file: PathBuf,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct OldImage {
+    image: Image,
+    /// The point whose disk it holds, and that disk's root; `None` while it is being written.
+    holds: Option<(u64, Root)>,
+    /// Its files when that was last known; `None` if it has not been hashed since the VM left.
+    #[serde(default)]
+    stamps: Option<Vec<FileStamp>>,
+    /// Why it is made for the VM's return, if it is: no definition names it yet.
+    #[serde(default)]
+    new_because: Option<String>,
+}
+
+/// What the writing of old images works with.
+pub struct Writing<'a> {
+    /// The point that they are to hold.
+    pub to: &'a PinnedPoint,
+    /// Those of [`OldImages::points`] that are still listed.
+    pub earlier: &'a [PinnedPoint],
+    /// Who else uses files of this host, as [`with_neighbours`] gives it.
+    pub uses: &'a Uses,
+    /// The volumes that have been held since an earlier writing.
+    pub volumes: &'a mut Volumes,
+}
+
+/// Carries the record from a replica's folder into the `copy` that is about to take its place. Without a branch that has
+/// what the images hold, the record goes with the folder: the images are then never overwritten.
+pub(in crate::folder) fn carry_over(folder: &Path, copy: &Path) -> Result<(), Refusal> {
+    let Some(old) = OldImages::read(folder).filter(|old| old.is_held) else { return Ok(()) };
+    OldImages { file: copy.join(RECORD), ..old }.save()
+}
+
+/// Removes the record from a folder that is kept only for its branches.
+pub(in crate::folder) fn forget_in(kept: &Path) -> Result<(), Refusal> {
+    durable::remove(&kept.join(RECORD))
+}
+
+/// `uses` with the images in the folders of `images`, and with the loop devices.
+pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
+    let mut uses = uses?;
+    let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
+    let beside = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
+    for (other, needed) in beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().chain(shown) {
+        let by = User::Image(other);
+        uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &by) }));
+    }
+    Ok(uses)
+}
+
+/// Refuses `images` that cannot take the `disks` of their VM, as far as that shows without reading them. Both the plan
+/// and the run ask this.
+pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: &mut Volumes) -> Result<(), Refusal> {
+    for image in images {
+        let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
+        if network_name(&image.path).is_none() && !stored_in(&image.path).exists() {
+            return Err(unusable(image, "is missing"));
+        }
+        if image.bytes > disk.bytes {
+            return Err(unusable(image, "is larger than the disk is now"));
+        }
+        if image.bytes < disk.bytes && !qemu::can_grow(image) {
+            return Err(unusable(image, "is smaller than the disk is now, and is no file that can grow"));
+        }
+        links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
+        volumes.hold(&image.path)?;
+    }
+    Ok(())
+}
+
+impl ReplicaStore {
+    /// Records that `images` hold the point `sequence`. The other site began with the content `sent`.
+    pub fn record_old_images(
+        &self,
+        left_by: PromotionId,
+        sent: Root,
+        sequence: u64,
+        images: &[Image],
+    ) -> Result<(), Refusal> {
+        let point = self.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
+        let old = |image: &Image| {
+            let holds = Some((sequence, point.disk(&image.target)?.root));
+            Some(OldImage { image: image.clone(), holds, stamps: None, new_because: None })
+        };
+        let old = OldImages {
+            left_by,
+            unverified: Some(PointName { sequence, root: point.root }),
+            is_held: false,
+            was_sent: point.root == sent,
+            images: images.iter().filter_map(old).collect(),
+            file: self.layout().path(RECORD),
+        };
+        old.save()
+    }
+
+    /// The record of the images with which the VM left by `left_by`.
+    pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
+        OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
+    }
+
+    /// The record of a VM that has no images here.
+    pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
+        let file = self.layout().path(RECORD);
+        OldImages { left_by, unverified: None, is_held: true, was_sent: true, images: Vec::new(), file }
+    }
+
+    /// Keeps what the images hold as a branch. If the other site got all of it, the branch expires at `until`, which
+    /// moves on until the first of them is written.
+    pub fn hold_old_point(&mut self, old: &mut OldImages, until: UnixMillis) -> Result<(), Refusal> {
+        if !old.is_held {
+            // After a planned move, version 0.2.0 named the point only with each image.
+            old.was_sent |= old.unverified.is_none();
+            let sequence = old.unverified.map(|point| point.sequence).or(old.points().next());
+            let Some(point) = sequence.and_then(|sequence| self.manifest.point(sequence)) else { return Ok(()) };
+            let point = PointName { sequence: point.sequence, root: point.root };
+            self.hold_point(old.left_by, point)?;
+            (old.unverified, old.is_held) = (Some(point), true);
+        }
+        let folder = branch::place(self.folder(), old.left_by);
+        if old.was_sent && old.unverified.is_some() && folder.exists() {
+            branch::set_expiry(&folder, Some(until))?;
+        }
+        old.save()
+    }
+}
+
+impl OldImages {
+    /// The record in the `folder` of a replica, which need not be open.
+    pub fn read(folder: &Path) -> Option<Self> {
+        let file = folder.join(RECORD);
+        let found: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+        Some(Self { file, ..found })
+    }
+
+    /// Removes the record: the VM runs from its images again, or never will.
+    pub fn forget(self) -> Result<(), Refusal> {
+        durable::remove(&self.file)?;
+        durable::sync_folder(durable::folder_of(&self.file))
+    }
+
+    /// Forgets the images of `excluded` disks, which version 0.2.0 could record.
+    pub fn leave_out(&mut self, excluded: &[DiskTarget]) {
+        self.images.retain(|old| old.new_because.is_some() || !excluded.contains(&old.image.target));
+    }
+
+    /// The images.
+    pub fn images(&self) -> Vec<Image> {
+        self.those(|_| true)
+    }
+
+    /// Those that are made for the VM's return, and why.
+    pub fn new_images(&self) -> Vec<(Image, String)> {
+        self.images.iter().filter_map(|old| Some((old.image.clone(), old.new_because.clone()?))).collect()
+    }
+
+    /// Those that a definition may name and that hold no point: nothing may start from them.
+    pub fn unfinished(&self) -> Vec<Image> {
+        self.those(|old| old.holds.is_none() && old.new_because.is_none())
+    }
+
+    fn those(&self, are: impl Fn(&OldImage) -> bool) -> Vec<Image> {
+        self.images.iter().filter(|old| are(old)).map(|old| old.image.clone()).collect()
+    }
+
+    /// Gives `disk` a new, empty image at `path`. The one that it had stays as it is.
+    pub fn replace(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
+        let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
+        // It would no longer be barred.
+        if let Some(half) = self.unfinished().iter().find(|old| old.target == disk.target) {
+            return Err(unusable(half, "is half written"));
+        }
+        qemu::create(&image)?;
+        self.images.retain(|old| old.image.target != disk.target);
+        self.images.push(OldImage { image, holds: None, stamps: None, new_because: Some(why) });
+        self.save()
+    }
+
+    /// Removes the new images that nobody uses and that hold nothing but a point.
+    pub fn remove_new(&mut self, uses: &Uses) -> Result<(), Refusal> {
+        for at in (0..self.images.len()).rev() {
+            let OldImage { image, holds, stamps, new_because: Some(_) } = &self.images[at] else { continue };
+            let is_unchanged = |stamps: &Vec<_>| Volumes::default().is_unchanged(&image.path, stamps).unwrap_or(false);
+            let is_unchanged = holds.is_none() || stamps.as_ref().is_some_and(is_unchanged);
+            if evidence::decide(vec![(image.path.clone(), Data::Copied { is_unchanged, is_held: true })], uses).is_ok()
+            {
+                durable::remove(&image.path)?;
+                self.images.remove(at);
+                self.save()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The points that the images hold.
+    pub fn points(&self) -> impl Iterator<Item = u64> {
+        self.images.iter().filter_map(|old| Some(old.holds?.0))
+    }
+
+    /// Writes into the images what differs from the point. `progress` gets the percent, and may end it. A refusal for lack
+    /// of evidence has the disk as its field.
+    pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+        let to = writing.to.entry();
+        let disks: Vec<_> =
+            to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
+        refuse_unfit(&self.images(), &disks, writing.uses, writing.volumes)?;
+        if let Some(point) = self.unverified.filter(|_| self.is_held) {
+            match writing.earlier.iter().find(|held| held.entry().root == point.root) {
+                Some(held) => held.verify(&mut |_| progress(0))?,
+                None => self.verify_kept_branch(progress)?,
+            }
+            self.unverified = None;
+        }
+        let due = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
+        let due: Vec<(usize, &DiskEntry)> = due.collect();
+        // All of them before any is written: a VM that cannot come home keeps its images as they are.
+        for (at, _) in &due {
+            self.evidence(*at, writing, &mut |_| progress(0))?;
+        }
+        let all = due.iter().map(|(_, disk)| disk.bytes).sum::<u64>().max(1);
+        let mut done = 0;
+        for (at, disk) in due {
+            let mut within = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(all)) as u64);
+            if self.images[at].holds.is_none_or(|(_, root)| root != disk.root) {
+                // Again, because writing the images before it may have taken hours.
+                let evidence = self.evidence(at, writing, &mut |_| within(0))?;
+                self.write(at, (disk, &evidence), writing, &mut within)?;
+                self.images[at].stamps = Some(writing.volumes.record(&self.images[at].image.path)?);
+            }
+            self.images[at].holds = Some((to.sequence, disk.root));
+            self.save()?;
+            done += disk.bytes;
+        }
+        Ok(())
+    }
+
+    /// The evidence that an image may be overwritten. It is hashed unless it is known to be unchanged.
+    fn evidence(&mut self, at: usize, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<Evidence, Refusal> {
+        let OldImage { image, holds, stamps, new_because } = &mut self.images[at];
+        let is_unchanged = match (*holds, stamps.as_deref()) {
+            // It is half written, and has been barred since.
+            (None, _) => true,
+            (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
+            (Some((_, root)), _) => {
+                uncache(&image.path)?;
+                let found =
+                    read_back::root(&Writable::open(image, writing.volumes)?, &mut |piece, _| progress(piece.offset))?;
+                *stamps = (found == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
+                stamps.is_some()
+            }
+        };
+        let data = Data::Copied { is_unchanged, is_held: self.is_held || new_because.is_some() };
+        let files = links::written(&image.path)?.into_iter().map(|file| (file, data));
+        evidence::decide(files.collect(), writing.uses).map_err(|why| why.field(image.target.as_str()))
+    }
+
+    fn write(
+        &mut self,
+        at: usize,
+        (disk, evidence): (&DiskEntry, &Evidence),
+        Writing { to, earlier, volumes, .. }: &Writing<'_>,
+        progress: Progress<'_>,
+    ) -> Result<(), Refusal> {
+        let lost = || to.damaged(disk, 0..disk.bytes, "its leaf hashes are lost");
+        let leaves = sound_leaves(to.layout(), disk).ok_or_else(lost)?;
+        let source = to.open(disk)?;
+        if self.images[at].image.bytes < disk.bytes {
+            self.images[at].holds = None;
+            self.save()?;
+            qemu::grow(evidence, &self.images[at].image, disk.bytes)?;
+            self.images[at].image.bytes = disk.bytes;
+        }
+        let OldImage { image, holds, .. } = self.images[at].clone();
+        let written = Writable::open(&image, volumes)?;
+        let is_base = |point: &&PinnedPoint| {
+            holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
+        };
+        let ranges = match earlier.iter().find(is_base) {
+            Some(base) => whole_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
+            None => differing(&written, 0..disk.bytes, &leaves, progress)?,
+        };
+        self.images[at].holds = None;
+        self.save()?;
+        for range in &ranges {
+            read_back::compare(&source, range.clone(), &leaves, &mut |piece, wrong| match wrong.first() {
+                Some((range, why)) => Err(to.damaged(disk, range.clone(), why)),
+                None => {
+                    progress(piece.offset)?;
+                    written.write_at(evidence, piece.offset, piece.length, piece.data)
+                }
+            })?;
+        }
+        written.flush()?;
+        // Neither QEMU's tables nor the kernel's pages may answer in place of the disk.
+        drop(written);
+        uncache(&image.path)?;
+        let written = Writable::open(&image, volumes)?;
+        for range in ranges {
+            if !differing(&written, range, &leaves, progress)?.is_empty() {
+                return Err(unusable(&image, "does not give back what was written into it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the branch back in the folder where it has stayed when a copy took the replica's place. If it is in none, it
+    /// was discarded or has expired.
+    fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
+        branch::refuse_unlistable(durable::folder_of(&self.file))?;
+        let kept = branch::kept_beside(durable::folder_of(&self.file));
+        let mut branches = kept.iter().flat_map(|folder| branch::described_in(folder));
+        let Some(held) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };
+        let disks = held.disks(&[])?;
+        for OldImage { image, holds, .. } in self.images.iter().filter(|old| old.new_because.is_none()) {
+            let Some((_, root)) = holds else { continue };
+            let found = match disks.iter().find(|disk| disk.target == image.target) {
+                Some(disk) => read_back::root(&Source::open(disk)?, &mut |_, _| progress(0))?,
+                None => None,
+            };
+            if found != Some(root.0) {
+                return Err(unusable(image, &format!("holds what branch {} does not give back", self.left_by)));
+            }
+        }
+        Ok(())
+    }
+
+    fn save(&self) -> Result<(), Refusal> {
+        let bytes = serde_json::to_vec_pretty(self).map_err(|error| fault("write", &self.file, &error.into()))?;
+        durable::replace(&self.file, &bytes)
+    }
+}
+
+/// The leaves of `content` within `range` that do not have their hashes, joined.
+fn differing(
+    content: &dyn Readable,
+    range: Range<u64>,
+    leaves: &HashIndex,
+    progress: Progress<'_>,
+) -> Result<Vec<Range<u64>>, Refusal> {
+    let mut found = Vec::new();
+    read_back::compare(content, range, leaves, &mut |piece, wrong| {
+        wrong.into_iter().for_each(|(range, _)| join(&mut found, range));
+        progress(piece.offset)
+    })?;
+    Ok(found)
+}
+
+/// `ranges`, each an offset and a length, widened to leaves.
+fn whole_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
+    let mut found = Vec::new();
+    for (offset, length) in ranges {
+        join(&mut found, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
+    }
+    found
+}
+
+fn join(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if next.start <= last.end => last.end = next.end,
+        _ => ranges.push(next),
+    }
+}
+
+fn unusable(image: &Image, why: &str) -> Refusal {
+    let message = format!("the image {} {why}", quoted(&image.path.to_string_lossy()));
+    Refusal::new(Class::Refused, "old_image_unusable", message)
+}
+
+#[cfg(test)]
+#[path = "old_images_tests.rs"]
+mod tests;

@@ -1,0 +1,413 @@
+//! What a failed-over or tested VM writes: images of its own over a point, in a folder beside the replica's files.
+//!
+//! ```text
+//!   run-<id>/needs       the number of the point that the images are based on, while they are; it is kept as long
+//!   run-<id>/images/     one image a disk, complete: an overlay over the point, or the whole disk byte for byte
+//!   run-<id>/images.tmp  images that are being made, and begun anew after a crash
+//!   run-<id>/own         the disks that run from the VM's own images instead, or why none does
+//!   run-<id>/network     what its adapters have, once that is decided
+//!   run-<id>/seed.img    what the guest is told of it
+//!   branch-<id>/         what was a run, of a branch that was not kept: see `branch`
+//!   origin-<id>          the branch with whose disks the run <id> begins: see `branch_disks`
+//!   taken-<id>           the disks of the VM that ran here until the promotion <id> are a point: see `closing`
+//! ```
+//!
+//! An overlay is there at once and keeps its point from being de-listed. A raw image is for commands that know nothing
+//! else: a copy of the point, checked against its hashes while it is written; it needs the point no more. The replica's
+//! own files are only read, so that replication goes on beside a test.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::refusal::Class;
+
+use super::branch::{EXPIRES, branches_in};
+use super::branch_disks::{origin, origin_file};
+use crate::evidence::Evidence;
+use crate::folder::chains::chain;
+use crate::folder::layout::Layout;
+use crate::folder::manifest::PointEntry;
+use crate::folder::pins::{Pin, Shared};
+use crate::folder::reading::export::PinnedPoint;
+use crate::folder::store::{ReplicaStore, list};
+use crate::image::durable::{self, fault};
+
+/// What the name of a test's folder begins with, and that of a failover's. Only the former is ever a leftover.
+const TEST_PREFIX: &str = "test-";
+const RUN_PREFIX: &str = "run-";
+const NEEDS: &str = "needs";
+const OWN: &str = "own";
+pub(super) const IMAGES: &str = "images";
+/// The files that Landfall keeps of a run beside its images.
+const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
+/// The end of the name of a run's folder that does not say yet what it needs.
+const BEGUN: &str = ".begun";
+
+/// The runs of a replica.
+pub(in crate::folder) type Runs = BTreeMap<PromotionId, Held>;
+
+/// A run and what it keeps.
+#[derive(Debug)]
+pub(in crate::folder) struct Held {
+    pub(in crate::folder) test: bool,
+    /// `None` where it needs no point any more.
+    pub(in crate::folder) pin: Option<Pin>,
+}
+
+pub(super) fn run_name(id: PromotionId, test: bool) -> String {
+    format!("{}{id}", if test { TEST_PREFIX } else { RUN_PREFIX })
+}
+
+fn run_of(name: &str) -> Option<(PromotionId, bool)> {
+    let test = name.strip_prefix(TEST_PREFIX).map(|digits| (digits, true));
+    let (digits, test) = test.or_else(|| name.strip_prefix(RUN_PREFIX).map(|digits| (digits, false)))?;
+    let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
+    Some((PromotionId(number), test))
+}
+
+/// The runs in the folder of a replica, and whether each is a test. One that stays in its place as a branch is none.
+fn runs_in(folder: &Path) -> Vec<(PromotionId, bool)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let runs = entries.filter_map(|entry| run_of(entry.file_name().to_str()?));
+    runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
+}
+
+/// The tests whose images are in the folder of a replica, which need not be open.
+pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
+    runs_in(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
+}
+
+/// Whether the images of a failover are in the folder of a replica, which need not be open.
+pub fn has_failovers(folder: &Path) -> bool {
+    runs_in(folder).iter().any(|(_, test)| !test)
+}
+
+/// Whether the VM of the failover `id` in the folder of a replica was ever started. That folder need not be open.
+pub fn was_started(folder: &Path, id: PromotionId) -> bool {
+    folder.join(run_name(id, false)).join("started").exists()
+}
+
+/// Every file in `folder` and below it.
+pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    let failed = |error| fault("list", folder, &error);
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(failed)?;
+        match entry.file_type().map_err(failed)?.is_dir() {
+            true => files.extend(files_in(&entry.path())?),
+            false => files.push(entry.path()),
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Whether a file in the `folder` of a run is one of Landfall's records, or an image that is still being made.
+pub(super) fn is_record(folder: &Path, file: &Path) -> bool {
+    let is_it = |record: PathBuf| file == record || file == durable::temporary(&record);
+    RECORDS.iter().any(|name| is_it(folder.join(name))) || file.starts_with(durable::temporary(&folder.join(IMAGES)))
+}
+
+/// Removes the `folder` of the run or branch `id`: the only way by which their files go.
+pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+    files_in(folder)?.iter().try_for_each(|file| evidence.require(file))?;
+    // By one rename first: a crash must not leave half of it under its name.
+    let going = folder.with_file_name(format!("{}{BEGUN}", run_name(id, false)));
+    remove_folder(&going)?;
+    if folder.exists() {
+        durable::rename(folder, &going)?;
+    }
+    durable::sync_folder(durable::folder_of(folder))?;
+    remove_folder(&going)
+}
+
+/// Finds the runs in a folder and keeps the points that they need; removes what a crash left of one that was begun.
+pub(in crate::folder) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
+    let layout = &shared.layout;
+    let mut runs = Runs::new();
+    let branches = branches_in(layout.folder());
+    for name in list(layout)? {
+        if name.strip_suffix(BEGUN).and_then(run_of).is_some() {
+            remove_folder(&layout.path(&name))?;
+        }
+        let Some((id, test)) = run_of(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
+        runs.insert(
+            id,
+            Held { test, pin: needed(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)) },
+        );
+    }
+    Ok(runs)
+}
+
+/// Where a run keeps what concerns its adapters.
+#[derive(Clone, Debug)]
+pub struct NetworkPlaces {
+    /// What they have.
+    pub network: PathBuf,
+    /// The image that tells the guest.
+    pub seed: PathBuf,
+}
+
+/// The point that the images in a folder are based on, if they are.
+pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
+    let needs = folder.join(NEEDS);
+    match fs::read_to_string(&needs) {
+        Ok(text) => {
+            let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
+            text.trim().parse().map(Some).map_err(damaged)
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(fault("read", &needs, &error)),
+    }
+}
+
+/// Which disks of a VM that has come home run from its own images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct OwnDisks {
+    /// The disks.
+    pub disks: Vec<DiskTarget>,
+    /// Whether the VM has no others.
+    pub is_all: bool,
+    /// What the run says of them, such as why there are none.
+    pub why_not: Option<String>,
+    /// Those of them that are excluded from replication: the point has what stood in for them.
+    #[serde(default)]
+    pub excluded: Vec<DiskTarget>,
+    /// Those of them whose images are new, so that the VM's definition does not name them yet.
+    #[serde(default)]
+    pub new: BTreeMap<DiskTarget, PathBuf>,
+}
+
+/// What was decided for the run in `folder`. A record that cannot be read is an error: the wrong guess loses writes.
+fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
+    let path = folder.join(OWN);
+    let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
+    serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))
+}
+
+/// A run whose images are to be made, or are there.
+#[derive(Debug)]
+pub struct RunFolder {
+    id: PromotionId,
+    point: PinnedPoint,
+    folder: PathBuf,
+    layout: Layout,
+}
+
+/// Retention has merged a point between its choice and the beginning of its run.
+fn merged(sequence: u64, test: bool) -> Refusal {
+    let undo = if test { "test VM --stop" } else { "cancel VM" };
+    let message = format!("point {sequence} is gone: a point can be merged just after it was chosen");
+    Refusal::new(Class::NotFound, "not_found", message)
+        .field("point")
+        .remedy(format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`"))
+}
+
+impl ReplicaStore {
+    /// Begins a run over a listed point, or finds the one that was begun: from here on the point stays, also over a
+    /// restart. Refused where the point does not have that content.
+    pub fn begin_run(&mut self, id: PromotionId, point: PointName, test: bool) -> Result<RunFolder, Refusal> {
+        self.check_whole()?;
+        // The same content may have got another number since, and its first one may be gone.
+        let again = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
+        let again = self.manifest.newest().filter(again);
+        let sequence = match self.manifest.point(point.sequence) {
+            Some(listed) => listed.sequence,
+            None => again.ok_or_else(|| merged(point.sequence, test))?.sequence,
+        };
+        let pinned = self.pin(Some(sequence))?;
+        if pinned.entry().root != point.root {
+            let message = format!("point {} has a different content from the point that was chosen", point.sequence);
+            return Err(Refusal::new(Class::Refused, "other_content", message).field("point"));
+        }
+        let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
+        let folder = layout.path(&run_name(id, test));
+        let known = self.runs.contains_key(&id);
+        if !known {
+            let begun = layout.path(&format!("{}{BEGUN}", run_name(id, test)));
+            remove_folder(&begun)?;
+            fs::create_dir(&begun).map_err(|error| fault("create", &begun, &error))?;
+            durable::replace(&begun.join(NEEDS), sequence.to_string().as_bytes())?;
+            durable::rename(&begun, &folder)?;
+            durable::sync_folder(layout.folder())?;
+            let pin = Some(Pin::new(&shared, vec![sequence], false));
+            self.runs.insert(id, Held { test, pin });
+        }
+        Ok(RunFolder { id, point: pinned, folder, layout })
+    }
+
+    /// Lets go of the point of a run whose images do not need it.
+    pub fn release_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
+        if let Some(held) = self.runs.get_mut(&id)
+            && held.pin.is_some()
+        {
+            let folder = self.shared.layout.path(&run_name(id, held.test));
+            durable::remove(&folder.join(NEEDS))?;
+            durable::sync_folder(&folder)?;
+            held.pin = None;
+        }
+        Ok(())
+    }
+
+    /// Removes a run with all that was written into it.
+    pub(super) fn end_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+        let Some(held) = self.runs.get(&id) else { return Ok(()) };
+        remove_run(&self.layout().path(&run_name(id, held.test)), id, evidence)?;
+        self.accept_labels();
+        self.runs.remove(&id);
+        Ok(())
+    }
+
+    /// The runs of this replica.
+    pub fn runs(&self) -> Vec<PromotionId> {
+        self.runs.keys().copied().collect()
+    }
+
+    /// De-lists every other point but the retained ones and those below a test: the failover to this one is final.
+    pub fn retain_only(&mut self, sequence: u64) -> Result<(), Refusal> {
+        let shared = std::sync::Arc::clone(&self.shared);
+        let is_tested = |point: &u64| {
+            self.runs.values().any(|held| held.test && held.pin.as_ref().is_some_and(|pin| pin.keeps(*point)))
+        };
+        let mut needed: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
+        // The trail stays, so the numbers of its ticks must not be used again.
+        needed.extend(self.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
+        let stays = |point: &PointEntry| {
+            point.sequence == sequence || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
+        };
+        if self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some() {
+            return Ok(());
+        }
+        if self.manifest.point(sequence).is_none() {
+            return Err(Refusal::not_found("point", &sequence.to_string()));
+        }
+        self.drop_staged()?;
+        let before = self.manifest.clone();
+        self.manifest.points.retain(stays);
+        self.manifest.elsewhere.clear();
+        if let Err(refusal) = self.save() {
+            self.manifest = before;
+            return Err(refusal);
+        }
+        // The indexes are of the newest point that was.
+        self.trusted.clear();
+        self.check_untouched()?;
+        self.retain()
+    }
+}
+
+impl RunFolder {
+    /// Where the image of a disk is, once it is made.
+    pub fn image(&self, target: &DiskTarget, raw: bool) -> PathBuf {
+        image_in(&self.folder.join(IMAGES), target, raw)
+    }
+
+    /// Where what is decided of the adapters' addresses is kept, and the image that tells the guest.
+    pub fn places(&self) -> NetworkPlaces {
+        NetworkPlaces { network: self.folder.join("network"), seed: self.folder.join("seed.img") }
+    }
+
+    /// Whether the point has this disk.
+    pub fn has(&self, target: &DiskTarget) -> bool {
+        self.point.entry().disk(target).is_some()
+    }
+
+    /// The point that it begins with.
+    pub fn point(&self) -> &PinnedPoint {
+        &self.point
+    }
+
+    /// Which disks run from the VM's own images, once that is decided.
+    pub fn own_disks(&self) -> Result<Option<OwnDisks>, Refusal> {
+        own_disks(&self.folder)
+    }
+
+    /// Decides that for good, before any image is made.
+    pub fn record_own_disks(&self, own: &OwnDisks) -> Result<(), Refusal> {
+        let path = self.folder.join(OWN);
+        durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
+    }
+
+    /// Where version 0.2 recorded the ports by which a test's adapters reach the test network.
+    pub fn switch_ports(&self) -> PathBuf {
+        self.folder.join("switch")
+    }
+
+    /// Whether it begins with the disks of a branch.
+    pub fn is_of_branch(&self) -> bool {
+        origin_file(&self.layout, self.id).exists()
+    }
+
+    /// Whether the images are there.
+    pub fn is_made(&self) -> bool {
+        self.folder.join(IMAGES).exists()
+    }
+
+    /// Makes the images: `raw` says of each disk whether it is wanted byte for byte. Blocks for as long as copying
+    /// takes; `progress` gets the bytes copied so far and may end it.
+    pub fn make(
+        &self,
+        raw: &dyn Fn(&DiskTarget) -> bool,
+        progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        if self.is_made() {
+            return Ok(());
+        }
+        let making = durable::temporary(&self.folder.join(IMAGES));
+        remove_folder(&making)?;
+        fs::create_dir(&making).map_err(|error| fault("create", &making, &error))?;
+        let (own, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
+        let origin = origin(&self.layout, self.id)?;
+        for disk in self.point.entry().disks.iter().filter(|disk| !own.contains(&disk.target)) {
+            let raw = raw(&disk.target);
+            let path = image_in(&making, &disk.target, raw);
+            let mut copied = |bytes| progress(done + bytes);
+            if origin.as_ref().map_or(Ok(false), |branch| branch.copy_disk(&disk.target, &path, &mut copied))? {
+                done += disk.bytes;
+            } else if raw {
+                self.point.write_raw(&disk.target, &path, &mut |bytes| progress(done + bytes))?;
+                done += disk.bytes;
+            } else {
+                // From run-<id>/images to the replica's folder.
+                chain::create_writable(&self.layout, &disk.file, "../../", &path, disk.bytes)?;
+            }
+        }
+        durable::sync_folder(&making)?;
+        durable::rename(&making, &self.folder.join(IMAGES))?;
+        durable::sync_folder(&self.folder)
+    }
+
+    /// Remembers in which life of the machine the VM was last started.
+    pub fn record_start(&self, boot: &str) -> Result<(), Refusal> {
+        durable::replace(&self.folder.join("started"), boot.as_bytes())
+    }
+
+    /// Has the VM started again, as after a reboot of the machine.
+    pub fn forget_start(&self) -> Result<(), Refusal> {
+        durable::remove(&self.folder.join("started"))
+    }
+
+    /// In which life of the machine the VM was last started.
+    pub fn started_in(&self) -> Option<String> {
+        fs::read_to_string(self.folder.join("started")).ok()
+    }
+}
+
+fn image_in(folder: &Path, target: &DiskTarget, raw: bool) -> PathBuf {
+    folder.join(format!("{target}.{}", if raw { "raw" } else { "qcow2" }))
+}
+
+pub(in crate::folder) fn remove_folder(folder: &Path) -> Result<(), Refusal> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(fault("remove", folder, &error)),
+        _ => Ok(()),
+    }
+}

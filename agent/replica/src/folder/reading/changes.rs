@@ -1,0 +1,90 @@
+//! The extents that turn one point into another, for a restore. Everything blocks.
+//!
+//! Both sides of each are verified. So what the restore overwrites is known to be whole here, and it can be undone (R15).
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::data::{Content, Extent};
+
+use super::export::PinnedPoint;
+use super::read_back::sound_leaves;
+use crate::folder::chains::chain::PointDisk;
+use crate::folder::damage::verify::range_of;
+use crate::folder::manifest::DiskEntry;
+use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+use crate::image::{HashIndex, Readable, extent};
+
+/// The leaves whose hashes are compared at a time: 256 MiB of a disk.
+const LEAVES_AT_ONCE: u64 = 4096;
+
+/// Takes each extent in order, and `None` now and then while nothing differs. A refusal ends the reading.
+pub type Sink<'a> = &'a mut dyn FnMut(Option<Extent>) -> Result<(), Refusal>;
+
+struct Side<'a> {
+    point: &'a PinnedPoint,
+    entry: &'a DiskEntry,
+    content: PointDisk,
+    leaves: HashIndex,
+}
+
+impl<'a> Side<'a> {
+    fn open(point: &'a PinnedPoint, target: &DiskTarget) -> Result<Self, Refusal> {
+        let entry = point.entry().disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
+        let lost = || point.damaged(entry, 0..entry.bytes, "its leaf hashes are lost");
+        Ok(Self {
+            point,
+            entry,
+            content: point.open(entry)?,
+            leaves: sound_leaves(point.layout(), entry).ok_or_else(lost)?,
+        })
+    }
+
+    fn read(&self, leaf: u64, stored: Hash) -> Result<Vec<u8>, Refusal> {
+        let range = range_of(self.entry, leaf);
+        let mut data = vec![0; (range.end - range.start) as usize];
+        self.content.read_at(range.start, &mut data)?;
+        match self.leaves.agrees(leaf, stored, Some(&data)) {
+            true => Ok(data),
+            false => Err(self.point.damaged(self.entry, range, "its bytes do not match their hash")),
+        }
+    }
+}
+
+/// Hands to `sink` what `disks` hold at `to` and not at `from`. What a disk has grown by since `to` is left out.
+pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[DiskTarget], sink: Sink<'_>) -> Result<(), Refusal> {
+    for (disk, target) in (0..=u16::MAX).zip(disks) {
+        let (old, new) = (Side::open(from, target)?, Side::open(to, target)?);
+        if new.entry.bytes > old.entry.bytes {
+            return Err(Refusal::invalid("disk", target.as_str(), "leave out a disk that was larger then"));
+        }
+        let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
+        for first in (0..count).step_by(LEAVES_AT_ONCE as usize) {
+            let [before, after] = [&old, &new].map(|side| side.leaves.stored(first, LEAVES_AT_ONCE.min(count - first)));
+            for ((leaf, before), after) in (first..).zip(before?).zip(after?) {
+                // Zeroes have the same stored hash at any length.
+                if before != after || range_of(old.entry, leaf) != range_of(new.entry, leaf) {
+                    let extents = differing(disk, leaf * LEAF_BYTES, &old.read(leaf, before)?, &new.read(leaf, after)?);
+                    extents.into_iter().try_for_each(|extent| sink(Some(extent)))?;
+                }
+            }
+            sink(None)?;
+        }
+    }
+    Ok(())
+}
+
+/// The runs of blocks in which the leaf `new` at `offset` differs from `old`.
+fn differing(disk: u16, offset: u64, old: &[u8], new: &[u8]) -> Vec<Extent> {
+    const BLOCK: usize = BLOCK_BYTES as usize;
+    let blocks = old.chunks(BLOCK).zip(new.chunks(BLOCK)).enumerate();
+    let blocks: Vec<usize> = blocks.filter(|(_, (old, new))| old != new).map(|(block, _)| block).collect();
+    let extent = |run: &[usize]| {
+        let start = run[0] * BLOCK;
+        let (offset, data) = (offset + start as u64, &new[start..new.len().min(start + run.len() * BLOCK)]);
+        match tree::is_zero(data) {
+            true => Extent { disk, offset, content: Content::Zero(data.len() as u64) },
+            false => extent::data(disk, offset, data.to_vec()),
+        }
+    };
+    blocks.chunk_by(|one, next| one + 1 == *next).map(extent).collect()
+}

@@ -1,0 +1,197 @@
+//! Reading a listed point, verified while it is read: as raw images, or just to know that it is whole.
+//!
+//! What does not match its leaf hash is an error that names point, disk and byte range; a file gets its final name only
+//! when every disk was right. Where the leaf hashes themselves are damaged the disk is still checked, against its root.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::message::data::Tip;
+use landfall_proto::refusal::{Class, quoted};
+use landfall_proto::{Code, Refusal};
+
+use super::read_back::{self, Wrong, sound_leaves};
+use crate::folder::chains::chain::PointDisk;
+use crate::folder::layout::Layout;
+use crate::folder::manifest::{DiskEntry, PointEntry};
+use crate::folder::pins::{Pin, Shared};
+use crate::image::durable::{self, fault};
+use crate::image::pieces::Piece;
+use crate::image::tree::{self, LEAF_BYTES};
+
+/// What an export wrote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExportReport {
+    /// The images, in the order of the VM's disks.
+    pub files: Vec<PathBuf>,
+    /// The sizes of the disks together.
+    pub bytes: u64,
+    /// Bytes that were not zero, and so written.
+    pub data_bytes: u64,
+}
+
+/// Called with the bytes that were read so far; a refusal ends the reading.
+pub type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<(), Refusal>;
+
+/// A listed point that is not de-listed while this exists. Its methods block, and may be used beside the store.
+#[derive(Debug)]
+pub struct PinnedPoint {
+    pin: Pin,
+    vm: VmId,
+    entry: PointEntry,
+}
+
+impl PinnedPoint {
+    pub(in crate::folder) fn new(pin: Pin, vm: VmId, entry: PointEntry) -> Self {
+        Self { pin, vm, entry }
+    }
+
+    /// The VM.
+    pub fn vm(&self) -> VmId {
+        self.vm
+    }
+
+    /// The point as it is listed.
+    pub fn entry(&self) -> &PointEntry {
+        &self.entry
+    }
+
+    /// Its identity.
+    pub fn tip(&self) -> Tip {
+        self.entry.tip()
+    }
+
+    pub(in crate::folder) fn shared(&self) -> &Shared {
+        self.pin.shared()
+    }
+
+    pub(in crate::folder) fn layout(&self) -> &Layout {
+        &self.pin.shared().layout
+    }
+
+    /// The qcow2 file that shows a disk, for a throw-away overlay on top; read-only, and there while this exists.
+    pub fn disk_file(&self, target: &DiskTarget) -> Result<PathBuf, Refusal> {
+        let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
+        Ok(self.layout().path(&entry.file))
+    }
+
+    pub(in crate::folder) fn open(&self, entry: &DiskEntry) -> Result<PointDisk, Refusal> {
+        let _names = self.pin.shared().opening();
+        PointDisk::open(self.layout(), &entry.file, entry.bytes)
+    }
+
+    /// Reads every disk and checks it. Blocks for as long as that takes.
+    pub fn verify(&self, progress: Progress<'_>) -> Result<(), Refusal> {
+        let mut done = 0;
+        for entry in &self.entry.disks {
+            self.read_disk(entry, &mut |offset, _| progress(done + offset))?;
+            done += entry.bytes;
+        }
+        Ok(())
+    }
+
+    /// Writes one raw image per disk into `folder`, `vda.raw` for the disk `vda`, sparse where it is zero. Refuses to
+    /// replace a file. Blocks for as long as that takes.
+    pub fn export(&self, folder: &Path, progress: Progress<'_>) -> Result<ExportReport, Refusal> {
+        fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
+        let files: Vec<PathBuf> =
+            self.entry.disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
+        refuse_existing(&files)?;
+        let written = self.write_all(&files, progress).and_then(|report| {
+            for file in &files {
+                durable::rename(&durable::temporary(file), file)?;
+            }
+            durable::sync_folder(folder)?;
+            Ok(report)
+        });
+        if written.is_err() {
+            for file in &files {
+                // What cannot be removed now is overwritten by the next export.
+                let _ = durable::remove(&durable::temporary(file));
+            }
+        }
+        written
+    }
+
+    fn write_all(&self, files: &[PathBuf], progress: Progress<'_>) -> Result<ExportReport, Refusal> {
+        let mut report = ExportReport { files: files.to_vec(), bytes: 0, data_bytes: 0 };
+        for (entry, file) in self.entry.disks.iter().zip(files) {
+            let before = report.bytes;
+            report.data_bytes += self.write_disk(entry, &durable::temporary(file), &mut |at| progress(before + at))?;
+            report.bytes += entry.bytes;
+        }
+        Ok(report)
+    }
+
+    /// Writes one disk, checked, to `path`, synced; returns the bytes that were not zero.
+    fn write_disk(&self, entry: &DiskEntry, path: &Path, progress: Progress<'_>) -> Result<u64, Refusal> {
+        let image = durable::create(path)?;
+        image.set_len(entry.bytes).map_err(|error| fault("write", path, &error))?;
+        let mut written = 0;
+        self.read_disk(entry, &mut |offset, data| {
+            if let Some(data) = data {
+                written += write_sparse(&image, offset, data).map_err(|error| fault("write", path, &error))?;
+            }
+            progress(offset)
+        })?;
+        durable::sync(&image, path)?;
+        Ok(written)
+    }
+
+    /// Writes one disk as a raw image to `path`, checked while it is read, and synced. Blocks for as long as that
+    /// takes.
+    pub fn write_raw(&self, target: &DiskTarget, path: &Path, progress: Progress<'_>) -> Result<(), Refusal> {
+        let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
+        self.write_disk(entry, path, progress).map(drop)
+    }
+
+    fn read_disk(&self, entry: &DiskEntry, each: Each<'_>) -> Result<(), Refusal> {
+        let content = self.open(entry).map_err(|refusal| self.damaged(entry, 0..entry.bytes, &refusal.message))?;
+        let mut checked = |piece: &Piece<'_>, wrong: Vec<Wrong>| match wrong.into_iter().next() {
+            Some((range, why)) => Err(self.damaged(entry, range, &why)),
+            None => each(piece.offset, piece.data),
+        };
+        if let Some(leaves) = sound_leaves(self.layout(), entry) {
+            return read_back::compare(&content, 0..entry.bytes, &leaves, &mut checked);
+        }
+        if read_back::root(&content, &mut checked)? != Some(entry.root.0) {
+            let why = "its content does not match its root hash, and its leaf hashes are lost";
+            return Err(self.damaged(entry, 0..entry.bytes, why));
+        }
+        Ok(())
+    }
+
+    pub(in crate::folder) fn damaged(&self, entry: &DiskEntry, range: std::ops::Range<u64>, why: &str) -> Refusal {
+        let (point, disk) = (self.entry.sequence, &entry.target);
+        let message = format!("point {point} is damaged: disk {disk}, bytes {} to {}: {why}", range.start, range.end);
+        Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
+            "restore another point, or export this one on another node that has it: `landfall point list` shows them",
+        )
+    }
+}
+
+pub(in crate::folder) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusal> {
+    let Some(there) = files.iter().find(|file| file.exists()) else { return Ok(()) };
+    let message = format!("{} already exists", quoted(&there.to_string_lossy()));
+    Err(Refusal::new(Class::Refused, "file_exists", message)
+        .field("dir")
+        .remedy("export into another folder, or move the file away"))
+}
+
+/// Takes a verified piece: its offset, and its bytes (`None` where it is zero).
+type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
+
+/// Writes the leaves of `data` that are not zero; returns how many bytes that were.
+pub(in crate::folder) fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {
+    let mut written = 0;
+    for (at, leaf) in data.chunks(LEAF_BYTES as usize).enumerate() {
+        if !tree::is_zero(leaf) {
+            durable::step("write export")?;
+            image.write_all_at(leaf, offset + at as u64 * LEAF_BYTES)?;
+            written += leaf.len() as u64;
+        }
+    }
+    Ok(written)
+}

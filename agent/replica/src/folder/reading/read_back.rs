@@ -1,0 +1,149 @@
+//! Reads a disk of a point on all cores, and compares it with its leaf hashes. Holes are taken from the images alone.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use landfall_proto::Refusal;
+use parking_lot::Mutex;
+
+use crate::folder::layout::Layout;
+use crate::folder::manifest::DiskEntry;
+use crate::image::index::{HashIndex, UNKNOWN};
+use crate::image::pieces::{Piece, pieces_on};
+use crate::image::regions::{self, REGION_BYTES};
+use crate::image::source::{Readable, Stretch};
+use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
+use crate::image::zeroes;
+
+/// The most threads of one reading: together they hash faster than any disk reads.
+const WORKERS_MAX: usize = 16;
+const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
+
+/// The leaf hashes of a disk at a point, where they make its root.
+pub(in crate::folder) fn sound_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
+    let leaves = HashIndex::open(&layout.path(&entry.leaves)).ok().flatten()?;
+    let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
+    (fits && leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
+}
+
+/// A leaf that is not what its point lists, and why.
+pub(in crate::folder) type Wrong = (Range<u64>, String);
+
+/// Takes each piece in order, with those of its leaves that are wrong; a refusal ends the reading.
+pub(in crate::folder) type Each<'a> = &'a mut dyn FnMut(&Piece<'_>, Vec<Wrong>) -> Result<(), Refusal>;
+
+/// Reads `range` of `content`, which begins and ends at leaves, and compares it with `leaves`. Blocks.
+pub(in crate::folder) fn compare(
+    content: &dyn Readable,
+    range: Range<u64>,
+    leaves: &HashIndex,
+    each: Each<'_>,
+) -> Result<(), Refusal> {
+    read(content, range, &|piece| differing(piece, leaves), &mut |piece, differing, mut unread| {
+        let why = "its bytes do not match the hash from when the point was made";
+        differing.into_iter().for_each(|leaf| _ = unread.entry(leaf).or_insert_with(|| why.to_owned()));
+        each(piece, wrong(content, unread))
+    })
+}
+
+/// Reads all of `content`, whose leaf hashes are lost, and returns its root. Only unreadable leaves are wrong. Blocks.
+pub(in crate::folder) fn root(content: &dyn Readable, each: Each<'_>) -> Result<Option<Hash>, Refusal> {
+    let (bytes, mut merger) = (content.bytes(), Merger::default());
+    let subtrees = |piece: &Piece<'_>| {
+        let leaf = |leaf: Piece<'_>| match leaf.data {
+            Some(data) => (tree::data_hash(bytes, leaf.offset, data), 1),
+            None => (tree::zero_hash(bytes, leaf.offset, leaf.length), 1),
+        };
+        Ok(match hole_regions(piece) {
+            Some(numbers) => numbers.map(|number| (zeroes::region(number), REGION_LEAVES)).collect::<Vec<_>>(),
+            None => piece.leaves().map(leaf).collect(),
+        })
+    };
+    read(content, 0..bytes, &subtrees, &mut |piece, subtrees, unread| {
+        subtrees.into_iter().for_each(|(hash, leaves)| merger.push_subtree(hash, leaves));
+        each(piece, wrong(content, unread))
+    })?;
+    Ok(merger.finish(true))
+}
+
+fn wrong(content: &dyn Readable, leaves: Unread) -> Vec<Wrong> {
+    let range = |leaf: u64| leaf * LEAF_BYTES..content.bytes().min((leaf + 1) * LEAF_BYTES);
+    leaves.into_iter().map(|(leaf, why)| (range(leaf), why)).collect()
+}
+
+/// The regions of a piece that is a hole of whole ones.
+fn hole_regions(piece: &Piece<'_>) -> Option<Range<u64>> {
+    let is_hole = piece.data.is_none() && piece.length >= REGION_BYTES;
+    is_hole.then(|| piece.offset / REGION_BYTES..(piece.offset + piece.length) / REGION_BYTES)
+}
+
+/// The leaves of a piece that do not have their hashes.
+fn differing(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal> {
+    let known = hole_regions(piece).map(|numbers| leaves.zero_regions(numbers.start)).transpose()?.unwrap_or(0);
+    let mut found = Vec::new();
+    for part in piece.regions().skip(known as usize) {
+        let first = part.offset / LEAF_BYTES;
+        let stored = leaves.stored(first, part.length.div_ceil(LEAF_BYTES))?;
+        // The files of earlier versions have the hash of every leaf of zeroes.
+        let is_zeroes =
+            |numbers: Range<u64>| stored[0] != UNKNOWN && tree::merged(&stored) == zeroes::region(numbers.start);
+        if !hole_regions(&part).is_some_and(is_zeroes) {
+            let all = (first..).zip(stored).zip(part.leaves());
+            found.extend(all.filter(|((at, hash), leaf)| !leaves.agrees(*at, *hash, leaf.data)).map(|((at, _), _)| at));
+        }
+    }
+    Ok(found)
+}
+
+/// Leaves that cannot be read, and why.
+type Unread = BTreeMap<u64, String>;
+
+fn read<T: Send>(
+    content: &dyn Readable,
+    range: Range<u64>,
+    work: &(dyn Fn(&Piece<'_>) -> Result<T, Refusal> + Sync),
+    each: &mut dyn FnMut(&Piece<'_>, T, Unread) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let (by_leaves, has_regions) =
+        (ByLeaves { content, unread: Mutex::default() }, regions::count(content.bytes()) > 0);
+    pieces_on(WORKERS_MAX, &by_leaves, &[range], has_regions, work, &mut |piece, found| {
+        let mut unread = by_leaves.unread.lock();
+        let later = unread.split_off(&(piece.offset + piece.length).div_ceil(LEAF_BYTES));
+        let own = std::mem::replace(&mut *unread, later);
+        drop(unread);
+        each(piece, found, own)
+    })
+}
+
+/// A disk whose runs are whole leaves, and whose reads never fail: unreadable leaves are recorded instead.
+struct ByLeaves<'a> {
+    content: &'a dyn Readable,
+    unread: Mutex<Unread>,
+}
+
+impl Readable for ByLeaves<'_> {
+    fn bytes(&self) -> u64 {
+        self.content.bytes()
+    }
+
+    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        Ok(match self.content.run_at(offset, max).unwrap_or(Stretch { hole: false, length: 1 }) {
+            run if run.length == max => run,
+            Stretch { hole: true, length: length @ LEAF_BYTES.. } => {
+                Stretch { hole: true, length: length - length % LEAF_BYTES }
+            }
+            run => Stretch { hole: false, length: run.length.next_multiple_of(LEAF_BYTES).min(max) },
+        })
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
+        if self.content.read_at(offset, buffer).is_err() {
+            for (leaf, data) in (offset / LEAF_BYTES..).zip(buffer.chunks_mut(LEAF_BYTES as usize)) {
+                if let Err(refusal) = self.content.read_at(leaf * LEAF_BYTES, data) {
+                    self.unread.lock().insert(leaf, refusal.message);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,362 @@
+//! Applying a staged change set and listing its point.
+//!
+//! The order is: the log gets the name that says "being applied"; each changed disk gets its overlay (or first base),
+//! complete before it has its name, several disks at once; the folder is synced; the manifest lists the point; the
+//! index is brought up to it; the trail gets the log, which loses its name; retention follows. Cut off anywhere, [`ReplicaStore::open`] goes
+//! through the same steps again: each finds out by itself whether it was done. If nobody needs the point before, its
+//! bases are overwritten instead (`rewrite.rs`).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::message::control::Point;
+use landfall_proto::message::data::{ChangeSet, Extent};
+use landfall_proto::refusal::Class;
+use landfall_proto::{Code, Refusal};
+use parking_lot::Mutex;
+
+use super::fill::{Present, patch};
+use crate::folder::chains::base::Base;
+use crate::folder::chains::chain::Overlay;
+use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
+use crate::folder::manifest::{DiskEntry, PointEntry};
+use crate::folder::store::{Filling, ReplicaStore};
+use crate::image::change_set::ChangeSetReader;
+use crate::image::digest::Digest;
+use crate::image::durable;
+use crate::image::index::HashIndex;
+use crate::image::tree::LEAF_BYTES;
+
+impl ReplicaStore {
+    /// Applies and lists what is staged whole, then keeps retention. [`ChangeSet::stays`] says whether its point stays
+    /// listed once there is a newer one, or is just the head, whose changes become part of the next point: the holder
+    /// decides it before the first extent and passes it on, so that all copies list the same. Once a commit has begun
+    /// it is completed as it began, by this call, a later one, or [`ReplicaStore::open`]; the listed points are whole
+    /// whatever fails.
+    pub fn commit(&mut self) -> Result<Point, Refusal> {
+        if self.applying.is_none() {
+            self.check_untouched()?;
+            if self.manifest.doubted && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
+                self.drop_staged()?;
+                let message = "another program has changed the content on which the change set is based";
+                return Err(Refusal::new(Class::Refused, Code::BaseMismatch.word(), message)
+                    .remedy("compare hashes and send the differences"));
+            }
+            let Some(staging) = self.staging.take_if(|staging| staging.is_whole()) else {
+                return Err(Refusal::new(Class::Refused, "nothing_staged", "no complete change set is staged")
+                    .remedy("stage a change set completely"));
+            };
+            let layout = self.layout().clone();
+            if let Err(refusal) = durable::rename(&layout.path(STAGED), &layout.path(APPLYING)) {
+                self.staging = Some(staging);
+                return Err(refusal);
+            }
+            self.applying = Some(staging.set);
+            durable::sync_folder(layout.folder())?;
+        }
+        let landed = self.land();
+        self.set_fault(landed.as_ref().err().cloned());
+        let point = landed.inspect_err(|refusal| self.suspect_files(refusal))?;
+        if let Err(refusal) = self.record_stamps().and_then(|()| self.retain()) {
+            // The point is listed: that older ones are merged late is a fault to show, not a failed commit.
+            self.set_fault(Some(refusal));
+        }
+        Ok(point)
+    }
+
+    /// Completes the commit that has begun.
+    pub(in crate::folder) fn land(&mut self) -> Result<Point, Refusal> {
+        let Some(set) = self.applying.clone() else {
+            return Err(Refusal::new(Class::Refused, "nothing_staged", "no commit has started"));
+        };
+        let digest = match self.digest.take() {
+            Some(digest) => digest,
+            None => self.digest_of(&set, APPLYING, ChangeSetReader::open_sealed)?,
+        };
+        let before = self.manifest.points.iter().rfind(|point| point.sequence < set.tip.sequence).cloned();
+        let mut follows = set.base;
+        if self.manifest.newest().is_none_or(|point| point.sequence < set.tip.sequence) {
+            follows = before.as_ref().map(PointEntry::tip).filter(|_| self.is_all_in_log(&set));
+            self.follow_names(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
+            self.begin_rewrite(&set, &digest)?;
+            self.list_point(&set, &digest)?;
+        }
+        self.end_rewrite()?;
+        for disk in 0..set.disks.len() {
+            self.advance_index(&set, disk, &digest, before.as_ref())?;
+        }
+        self.record_tick(&set, follows, digest.counts.bytes);
+        let layout = self.layout().clone();
+        durable::remove(&layout.path(APPLYING))?;
+        durable::sync_folder(layout.folder())?;
+        self.applying = None;
+        match self.manifest.newest() {
+            Some(point) => Ok(point.point()),
+            None => Err(Refusal::not_found("point", &set.tip.sequence.to_string())),
+        }
+    }
+
+    fn list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
+        let disks = self.land_disks(set, digest)?;
+        durable::sync_folder(self.layout().folder())?;
+        let changed = match self.manifest.points.is_empty() {
+            // The first content came before its change set, which may be empty.
+            true => self.base_bytes(&disks)?,
+            false => digest.counts.bytes,
+        };
+        let entry = PointEntry {
+            sequence: set.tip.sequence,
+            root: set.tip.root,
+            taken_at: set.taken_at,
+            consistency: set.consistency,
+            bytes: changed,
+            stays: set.stays,
+            disks,
+        };
+        let before = self.manifest.clone();
+        self.manifest.points.push(entry);
+        self.unlist_heads();
+        if self.rewriting {
+            self.manifest.points.retain(|point| point.sequence == set.tip.sequence);
+        }
+        self.manifest.filling.clear();
+        self.manifest.doubted = false;
+        self.manifest.elsewhere.retain(|point| point.sequence != set.tip.sequence);
+        self.trim_elsewhere();
+        self.save().inspect_err(|_| self.manifest = before)
+    }
+
+    fn base_bytes(&self, disks: &[DiskEntry]) -> Result<u64, Refusal> {
+        let base = |disk: &DiskEntry| Base::open(&self.layout().path(&disk.file), disk.bytes)?.stored_bytes();
+        disks.iter().map(base).sum()
+    }
+
+    /// Gives each disk the file that shows it at the new point, as many at once as [`ReplicaStore::set_disks_at_once`]
+    /// allows.
+    fn land_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
+        let prepared =
+            (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
+        let (layout, filling) = (self.layout(), &self.filling);
+        at_once(self.disks_at_once, &prepared, |landing| landing.write(layout, digest, filling))?;
+        Ok(prepared.into_iter().map(|landing| landing.entry).collect())
+    }
+
+    /// Says what a disk's file will be and makes its leaves; the file itself is written by [`Landing::write`].
+    fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Landing, Refusal> {
+        let (spec, root) = &set.disks[disk];
+        let present = self.present(&spec.target);
+        if let Some(Present::Point(entry)) = &present
+            && entry.bytes == spec.bytes
+            && entry.root == *root
+            && !self.manifest.doubted
+        {
+            return Ok(Landing { disk, entry: entry.clone(), onto: Onto::Nothing });
+        }
+        let file = point_name(&spec.target, set.tip.sequence);
+        let leaves = self.landed_leaves(set, disk, digest)?;
+        // A file has its name only once it is complete.
+        let onto = match present {
+            _ if self.layout().path(&file).exists() => Onto::Nothing,
+            Some(Present::Point(entry)) if self.rewriting => Onto::OldBase { name: entry.file },
+            Some(Present::Point(entry)) => Onto::Overlay { backing: entry.file },
+            _ => {
+                self.filling_of(spec)?;
+                Onto::Base
+            }
+        };
+        let entry = DiskEntry { target: spec.target.clone(), bytes: spec.bytes, root: *root, file, leaves };
+        Ok(Landing { disk, entry, onto })
+    }
+
+    fn landed_leaves(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
+        let (spec, root) = &set.disks[disk];
+        let name = leaves_name(&spec.target, set.tip.sequence);
+        let describes = |index: &HashIndex| index.root() == Some(*root) && index.node_bytes() == LEAF_BYTES;
+        if HashIndex::open(&self.layout().path(&name))?.is_some_and(|index| describes(&index)) {
+            return Ok(name);
+        }
+        if let Some(Present::Point(entry)) = self.present(&spec.target)
+            && entry.root == *root
+            && entry.bytes == spec.bytes
+        {
+            return Ok(entry.leaves);
+        }
+        if self.leaves_after(set, disk, digest)? == *root {
+            return Ok(name);
+        }
+        let message = format!("disk {} cannot be brought to point {}", spec.target, set.tip.sequence);
+        Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).remedy("restore the replica from another copy"))
+    }
+
+    /// Brings the index of a disk from the point `before` to the new one. One that is not right then is removed: it is
+    /// made anew when it is needed.
+    fn advance_index(
+        &mut self,
+        set: &ChangeSet,
+        disk: usize,
+        digest: &Digest,
+        before: Option<&PointEntry>,
+    ) -> Result<(), Refusal> {
+        let (spec, root) = &set.disks[disk];
+        let path = self.layout().index(&spec.target);
+        let filled = self.filling.remove(&spec.target).is_some();
+        let Some(mut index) = HashIndex::open_writable(&path)? else { return Ok(()) };
+        if index.root() == Some(*root) && index.disk_bytes() == spec.bytes {
+            return Ok(());
+        }
+        let before =
+            before.and_then(|before| before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?)));
+        let is_trusted = self.trusted.remove(&spec.target);
+        let is_known = filled || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
+        if index.disk_bytes() > spec.bytes {
+            return durable::remove(&path);
+        }
+        if index.disk_bytes() < spec.bytes {
+            index.grow(spec.bytes)?;
+        }
+        digest.changes(disk).try_for_each(|change| patch(&mut index, &change?))?;
+        // After a crash the point before may be gone. Reading the index costs a 128th of reading the disk.
+        if !is_known && index.compute_root()? != Some(*root) {
+            return durable::remove(&path);
+        }
+        // The hashes first: a power cut must not leave the new root over old hashes.
+        index.sync()?;
+        index.set_root(Some(*root))?;
+        index.sync()?;
+        self.trusted.extend(is_trusted.then(|| spec.target.clone()));
+        Ok(())
+    }
+}
+
+/// One disk of a change set on its way into its file.
+struct Landing {
+    /// Its number in the change set.
+    disk: usize,
+    /// How the manifest will list it.
+    entry: DiskEntry,
+    onto: Onto,
+}
+
+/// What the changes of a disk are written onto.
+enum Onto {
+    /// Its file is there: it did not change, or it was complete before a crash.
+    Nothing,
+    /// A new overlay over this file.
+    Overlay {
+        /// The file of the point before.
+        backing: String,
+    },
+    /// The base of the point before, which nobody needs any more.
+    OldBase {
+        /// Its file.
+        name: String,
+    },
+    /// Its first content, which becomes the base of its chain.
+    Base,
+}
+
+impl Landing {
+    /// Writes the file: complete and synced before it has its name. The folder is for the caller to sync.
+    fn write(&self, layout: &Layout, digest: &Digest, filling: &BTreeMap<DiskTarget, Filling>) -> Result<(), Refusal> {
+        let DiskEntry { target, bytes, file, .. } = &self.entry;
+        let apply = |write: &dyn Fn(&Extent) -> Result<(), Refusal>| {
+            digest.each_extent(&layout.path(APPLYING), self.disk, |extent| write(extent).map(|()| layout.pulse.beat()))
+        };
+        let onto_base = |base: &Base, path: &Path| {
+            apply(&|extent| base.apply(extent))?;
+            base.sync()?;
+            durable::set_read_only(path, true)?;
+            durable::rename(path, &layout.path(file))
+        };
+        match &self.onto {
+            Onto::Nothing => Ok(()),
+            Onto::Overlay { backing } => {
+                let overlay = Overlay::create(layout, file, backing, *bytes)?;
+                apply(&|extent| overlay.apply(extent))?;
+                overlay.finish()
+            }
+            Onto::OldBase { name } => {
+                let path = layout.path(name);
+                durable::set_read_only(&path, false)?;
+                onto_base(&Base::open(&path, *bytes)?, &path)
+            }
+            Onto::Base => match filling.get(target) {
+                Some(Filling { base, .. }) => onto_base(base, &layout.filling(target)),
+                None => Err(Refusal::not_found("disk", target.as_str())),
+            },
+        }
+    }
+}
+
+/// Does `work` for each of `items`, at most `limit` of them at a time: one at a time on this thread itself. Nothing new
+/// is begun after a failure, and the first one in the order of `items` is returned.
+fn at_once<T: Sync>(limit: usize, items: &[T], work: impl Fn(&T) -> Result<(), Refusal> + Sync) -> Result<(), Refusal> {
+    let workers = limit.min(items.len());
+    if workers <= 1 {
+        return items.iter().try_for_each(work);
+    }
+    let (next, failed) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let failures = || failed.lock();
+    std::thread::scope(|scope| {
+        for _ in 0..workers {
+            scope.spawn(|| {
+                while failures().is_empty() {
+                    let at = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(item) = items.get(at) else { return };
+                    if let Err(refusal) = work(item) {
+                        failures().insert(at, refusal);
+                    }
+                }
+            });
+        }
+    });
+    match failures().pop_first() {
+        Some((_, refusal)) => Err(refusal),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    #[test]
+    fn as_many_at_once_as_the_limit_and_no_more() {
+        for limit in [0, 1, 3, 9] {
+            let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+            let together = limit.clamp(1, 6);
+            at_once(limit, &[0; 6], |_| {
+                most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                // Whoever comes first waits for the others that may come: fewer at once would wait for ever.
+                let begun = Instant::now();
+                while most.load(Ordering::SeqCst) < together {
+                    assert!(begun.elapsed() < Duration::from_secs(30), "{together} were never at it together");
+                    std::thread::yield_now();
+                }
+                now.fetch_sub(1, Ordering::SeqCst);
+                Ok(())
+            })
+            .unwrap();
+            assert_eq!(most.load(Ordering::SeqCst), together);
+        }
+    }
+
+    #[test]
+    fn the_first_failure_is_told_and_nothing_is_begun_after_it() {
+        for limit in [1, 4] {
+            let begun = AtomicUsize::new(0);
+            let items: Vec<u64> = (0..1_000).collect();
+            let refusal = at_once(limit, &items, |item| {
+                begun.fetch_add(1, Ordering::SeqCst);
+                if *item < 2 { Ok(()) } else { Err(Refusal::not_found("disk", &item.to_string())) }
+            })
+            .unwrap_err();
+            assert!(refusal.message.contains('2'), "{refusal}");
+            assert!(begun.load(Ordering::SeqCst) <= 2 + limit, "{begun:?}");
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! How content comes into a replica: a change set is staged, verified and applied, and its point is listed.
+
+pub mod agreed;
+pub mod fill;
+pub mod landing;
+pub mod local;
+pub(super) mod moved;
+pub(super) mod rehash;
+pub(super) mod rewrite;
+pub mod stage;
+
+#[cfg(test)]
+mod agreed_tests;
+#[cfg(test)]
+mod head_tests;
+#[cfg(test)]
+mod moved_tests;
+#[cfg(test)]
+mod rehash_tests;
+#[cfg(test)]
+mod rewrite_tests;
+#[cfg(test)]
+mod session_tests;
+#[cfg(test)]
+mod thin_tests;

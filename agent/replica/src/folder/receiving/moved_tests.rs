@@ -1,0 +1,74 @@
+//! Disks that change their names: what is there is not sent again, and every point keeps what it had.
+
+use landfall_proto::message::control::Point;
+
+use crate::folder::chains::chain_tests;
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, stage};
+use crate::folder::*;
+use crate::image::extent;
+
+/// Makes a point after a comparison, as a sender does whose disks have changed; and the bytes that were sent.
+fn compared(primary: &mut Primary, store: &mut ReplicaStore) -> (Point, u64) {
+    let newest = store.admit(&epochs(), &primary.specs(), &[]).unwrap().newest;
+    let extents = primary.compared(store);
+    let set = primary.set_with(newest);
+    stage(store, &set, &extents).unwrap();
+    (store.commit().unwrap(), extents.iter().map(extent::length).sum())
+}
+
+fn rename(primary: &mut Primary, names: &[&str]) {
+    primary.disks.iter_mut().zip(names).for_each(|(disk, name)| disk.0 = name.parse().unwrap());
+}
+
+#[test]
+fn a_disk_on_another_bus_is_not_sent_again_and_goes_on_from_what_it_was() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000, 300_001, 500_000], 5);
+    let path = folder.path().join("r");
+    let mut store = ReplicaStore::open(&path, VM).unwrap();
+    store.set_recovery_points(2).unwrap();
+    for _ in 0..2 {
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+    }
+    rename(&mut primary, &["sda", "sdb", "sdc"]);
+    let (point, sent) = compared(&mut primary, &mut store);
+    assert_eq!(sent, 0);
+    check_points(&store, &primary.history);
+    let files = store.pin(Some(point.sequence)).unwrap().entry().disks.clone();
+    assert_eq!(files.iter().map(|disk| disk.target.as_str()).collect::<Vec<_>>(), ["sda", "sdb", "sdc"]);
+
+    // Changed in the same step: what differs is sent, and no more. A crash after it loses nothing.
+    rename(&mut primary, &["vda", "vdb", "vdc"]);
+    primary.disks[2].1[100_000..104_000].fill(7);
+    let (_, sent) = compared(&mut primary, &mut store);
+    assert!((4000..=8192).contains(&sent), "{sent}");
+    drop(store);
+    let mut store = ReplicaStore::open(&path, VM).unwrap();
+    check_points(&store, &primary.history);
+    for _ in 0..6 {
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+        check_points(&store, &primary.history);
+    }
+    assert_eq!(listed(&store), [8, 9, 10], "the points under the old names have gone as any other");
+    chain_tests::check_with_qemu(&store);
+}
+
+#[test]
+fn a_new_disk_that_is_as_large_as_one_that_went_is_its_own() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001, 200_000], 6);
+    let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
+    store.set_recovery_points(5).unwrap();
+    primary.replicate(&mut store).unwrap();
+    let (old, specs) = (primary.disks[1].1.clone(), primary.specs());
+    primary.disks[1] = ("vdx".parse().unwrap(), vec![0; 200_000]);
+    compared(&mut primary, &mut store);
+    assert_eq!(exported(&store, 1).unwrap()[1], old);
+    check_points(&store, &primary.history);
+    // A name that was given back before anything came under the new one.
+    store.admit(&epochs(), &specs, &[]).unwrap();
+    primary.replicate(&mut store).unwrap();
+    check_points(&store, &primary.history);
+}

@@ -1,0 +1,202 @@
+//! What a change set makes of a disk's hashes: without reading the disk.
+//!
+//! The block hashes of the newest content and those of the changed blocks give the leaves of the new point, and these
+//! its root. Leaves that no change touches are taken from the newest point's. They are written over those of an earlier
+//! point ([`LeafWriter`]), so that the cost is that of the changes since then, and reading 8 KiB for each GiB of disk.
+//! [`UNKNOWN`] stands for zeroes here, whose hashes are computed only beside data. Blocks on disk IO.
+
+use std::ops::Range;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::Root;
+use landfall_proto::message::data::ChangeSet;
+use landfall_proto::model::DiskSpec;
+
+use super::fill::Present;
+use crate::folder::layout::{leaves_name, spare_name};
+use crate::folder::reading::read_back::sound_leaves;
+use crate::folder::store::ReplicaStore;
+use crate::image::digest::{Change, Digest};
+use crate::image::index::{HashIndex, UNKNOWN, is_unknown};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES, PageHashes, merge_page};
+use crate::image::regions::REGION_BYTES;
+use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use crate::image::zeroes;
+
+/// Blocks in a leaf.
+const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
+/// Once in so many points a page is written although it has not changed, so that damage in a spare does not last. A prime,
+/// so that it comes to each of the files that take turns.
+pub(super) const REFRESH_EVERY: u64 = 251;
+
+impl ReplicaStore {
+    /// Writes the leaf hashes that a disk has after a change set, and returns its root. A disk that the set does not
+    /// change keeps the leaves it has.
+    pub(super) fn leaves_after(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
+        let (spec, _) = &set.disks[disk];
+        let mut changes = Changes::of(digest.changes(disk))?;
+        if let Some(Present::Point(entry)) = self.present(&spec.target)
+            && entry.bytes == spec.bytes
+            && changes.next.is_none()
+            && !self.manifest.doubted
+        {
+            return Ok(entry.root);
+        }
+        let index = self.content_index(&spec.target)?;
+        let mut old = OldHashes::new(&index, self.old_leaves(spec)?, spec.bytes);
+        let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
+        // A node that has just started may not know the level yet.
+        let thin = self.shared.has_new_forms() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
+        let mut writer = LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_name(&spec.target)))?;
+        let count = tree::node_count(spec.bytes, LEAF_BYTES);
+        for page in 0..count.div_ceil(PAGE_LEAVES) {
+            let leaves = page * PAGE_LEAVES..count.min((page + 1) * PAGE_LEAVES);
+            let before = old.pages.as_mut().and_then(Iterator::next);
+            let is_due =
+                changes.touches(leaves.end * LEAF_BLOCKS) || page % REFRESH_EVERY == set.tip.sequence % REFRESH_EVERY;
+            if !is_due && before.is_some_and(|hash| writer.skip_if_same(hash)) {
+                continue;
+            }
+            let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
+            if changes.zeroes(&blocks)? || (!changes.touches(blocks.end) && old.is_zero(&leaves)?) {
+                writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()])?;
+            } else {
+                let mut known = old.leaves(&leaves, before)?.into_iter();
+                let hashes = leaves.map(|leaf| changes.leaf(leaf, known.next(), &old));
+                writer.write(&mut hashes.collect::<Result<Vec<_>, _>>()?)?;
+            }
+            self.layout().pulse.beat();
+        }
+        writer.finish()
+    }
+
+    /// The leaves of the newest listed point, where they can stand in for blocks that did not change.
+    fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<PageHashes>)>, Refusal> {
+        let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.manifest.doubted) else {
+            return Ok(None);
+        };
+        let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;
+        let leaves = leaves.filter(|leaves| leaves.root() == Some(entry.root) && leaves.node_bytes() == LEAF_BYTES);
+        let pages = leaves.as_ref().and_then(PageHashes::of);
+        // Without the hashes of its pages it can only be checked as a whole.
+        let leaves = if pages.is_some() { leaves } else { sound_leaves(self.layout(), &entry) };
+        Ok(leaves.map(|leaves| (leaves, pages)))
+    }
+}
+
+/// The changed blocks of one disk, in order.
+struct Changes<I> {
+    left: I,
+    next: Option<Change>,
+}
+
+impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
+    fn of(mut left: I) -> Result<Self, Refusal> {
+        Ok(Self { next: left.next().transpose()?, left })
+    }
+
+    /// Whether a block before `end` changed, of those not asked for yet.
+    fn touches(&self, end: u64) -> bool {
+        self.next.as_ref().is_some_and(|change| change.blocks.start < end)
+    }
+
+    /// Whether one change makes all of `blocks` zeroes; then they count as asked for.
+    fn zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
+        let covers = |change: &Change| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
+        let zeroes = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
+        if zeroes {
+            self.block(blocks.end - 1)?;
+        }
+        Ok(zeroes)
+    }
+
+    /// The new hash of `leaf`, whose old one may be `known`. Leaves are asked for in order.
+    fn leaf(&mut self, leaf: u64, known: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
+        let first = leaf * LEAF_BLOCKS;
+        let end = (first + LEAF_BLOCKS).min(tree::node_count(old.bytes, BLOCK_BYTES));
+        if let Some(hash) = known.filter(|_| !self.touches(end)) {
+            return Ok(hash);
+        }
+        let mut hashes = old.blocks(first, end)?;
+        for (block, hash) in (first..).zip(&mut hashes) {
+            *hash = self.block(block)?.unwrap_or(*hash);
+        }
+        if is_unknown(&hashes) {
+            return Ok(UNKNOWN);
+        }
+        let mut merger = Merger::default();
+        for (block, hash) in (first..).zip(hashes) {
+            merger.push(if hash == UNKNOWN { zeroes::node(old.bytes, BLOCK_BYTES, block) } else { hash });
+        }
+        Ok(merger.finish(old.bytes <= LEAF_BYTES).unwrap_or_default())
+    }
+
+    /// The new hash of `block`, where it changed. Blocks are asked for in order.
+    fn block(&mut self, block: u64) -> Result<Option<Hash>, Refusal> {
+        let Some(change) = self.next.as_ref().filter(|change| change.blocks.contains(&block)) else { return Ok(None) };
+        let hash = change.hash(block);
+        if block + 1 == change.blocks.end {
+            self.next = self.left.next().transpose()?;
+        }
+        Ok(Some(hash))
+    }
+}
+
+/// The hashes of the content before, as if its disk had been as large as the new one.
+struct OldHashes<'a> {
+    index: &'a HashIndex,
+    leaves: Option<HashIndex>,
+    pages: Option<PageHashes>,
+    bytes: u64,
+    /// Whole leaves and whole blocks that mean the same in the new disk.
+    whole_leaves: u64,
+    whole_blocks: u64,
+    /// The regions from the last question up to this one were zeroes.
+    zero_until: u64,
+}
+
+impl<'a> OldHashes<'a> {
+    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<PageHashes>)>, bytes: u64) -> Self {
+        let old = index.disk_bytes();
+        let same = old == bytes;
+        let (leaves, pages) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old).unzip();
+        Self {
+            index,
+            leaves,
+            pages: pages.flatten(),
+            bytes,
+            // The hash of a disk of one leaf is its root, which a larger disk does not contain.
+            whole_leaves: match (same, old <= LEAF_BYTES) {
+                (true, _) => tree::node_count(old, LEAF_BYTES),
+                (false, true) => 0,
+                (false, false) => old / LEAF_BYTES,
+            },
+            whole_blocks: if same { index.count() } else { old / BLOCK_BYTES },
+            zero_until: 0,
+        }
+    }
+
+    /// Whether a page was all zeroes, as far as that is quickly known. Pages are asked for in order.
+    fn is_zero(&mut self, page: &Range<u64>) -> Result<bool, Refusal> {
+        let (first, end) = (page.start * LEAF_BYTES / REGION_BYTES, (page.end * LEAF_BYTES).div_ceil(REGION_BYTES));
+        if self.zero_until < end {
+            self.zero_until = first + self.index.zero_regions(first)?;
+        }
+        Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.whole_blocks)
+    }
+
+    /// The leaves of a page whose hash is `hash`: as many from its beginning as can be relied on.
+    fn leaves(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
+        let Some(leaves) = &self.leaves else { return Ok(Vec::new()) };
+        let mut found = leaves.stored(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;
+        let mut merger = Merger::default();
+        merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut found, true);
+        Ok(if self.pages.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
+    }
+
+    fn blocks(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {
+        let mut hashes = self.index.stored(first, end.min(self.whole_blocks).saturating_sub(first))?;
+        hashes.resize((end - first) as usize, UNKNOWN);
+        Ok(hashes)
+    }
+}

@@ -1,0 +1,158 @@
+//! The leaf hashes of a point that are written over those of an earlier one.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::rehash;
+use crate::folder::reading::read_back;
+use crate::folder::test_primary::{Primary, VM, check_points, stage};
+use crate::folder::*;
+use crate::image::durable::faults;
+
+const PAGE_BYTES: usize = 8 << 20;
+
+struct Replica {
+    primary: Primary,
+    store: ReplicaStore,
+    folder: tempfile::TempDir,
+}
+
+impl Replica {
+    /// A disk of `bytes`, with a spare.
+    fn of(bytes: usize) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let mut primary = Primary::new(&folder.path().join("scratch"), &[bytes], 5);
+        // No page has its turn to be refreshed.
+        primary.sequence = 100;
+        let store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
+        let mut this = Self { primary, store, folder };
+        this.cycle(0);
+        this.cycle(0);
+        this
+    }
+
+    fn change(&mut self, page: usize) {
+        self.primary.disks[0].1[page * PAGE_BYTES + self.primary.sequence as usize] ^= 1;
+        let listed = test_primary::listed(&self.store);
+        self.primary.history.retain(|sequence, _| listed.contains(sequence));
+    }
+
+    /// Replicates a change in `page`; whether all points have the leaf hashes of their root then.
+    fn try_cycle(&mut self, page: usize) -> bool {
+        self.change(page);
+        self.primary.replicate(&mut self.store).unwrap();
+        self.is_sound()
+    }
+
+    #[track_caller]
+    fn cycle(&mut self, page: usize) {
+        assert!(self.try_cycle(page), "wrong leaf hashes at point {}", self.primary.sequence);
+    }
+
+    fn is_sound(&self) -> bool {
+        let mut disks = self.store.manifest().points.iter().flat_map(|point| &point.disks);
+        disks.all(|disk| read_back::sound_leaves(self.store.layout(), disk).is_some())
+    }
+
+    fn newest(&self) -> PathBuf {
+        self.store.folder().join(&self.store.manifest().newest().unwrap().disks[0].leaves)
+    }
+
+    fn spare(&self) -> PathBuf {
+        self.store.folder().join("vda.spare.leaves")
+    }
+}
+
+fn writable(path: &Path) -> File {
+    File::options().write(true).open(path).unwrap()
+}
+
+/// What this thread has written so far.
+fn bytes_written() -> u64 {
+    let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn staging_writes_as_much_for_a_large_disk_as_for_a_small_one() {
+    let [small, large] = [2, 12].map(|pages| {
+        let mut replica = Replica::of(pages * PAGE_BYTES);
+        replica.change(1);
+        let (set, extents) = replica.primary.next_set(replica.store.state().newest);
+        let before = bytes_written();
+        stage(&mut replica.store, &set, &extents).unwrap();
+        bytes_written() - before
+    });
+    assert!(large < small + 64, "{small} and {large} bytes");
+}
+
+#[test]
+fn points_have_their_own_leaf_hashes_while_they_come_and_go_and_the_disk_grows() {
+    let mut replica = Replica::of(PAGE_BYTES);
+    assert!(!replica.spare().exists(), "a disk of one page has no use for a spare");
+    replica.store.set_recovery_points(2).unwrap();
+    replica.primary.every = 3;
+    for bytes in [PAGE_BYTES + 512, 2 * PAGE_BYTES, 4 * PAGE_BYTES + 70_001] {
+        replica.primary.disks[0].1.resize(bytes, 0);
+        for round in 0..7 {
+            replica.cycle(round % bytes.div_ceil(PAGE_BYTES));
+        }
+        check_points(&replica.store, &replica.primary.history);
+    }
+}
+
+#[test]
+fn damaged_leaf_hashes_do_not_keep_the_next_point_out() {
+    let leaves_end = 4096 + 3 * 4096;
+    // A leaf, the hash of a page, and a leaf of a file of an earlier version.
+    for (at, length) in [(9000, None), (leaves_end + 40, None), (9000, Some(leaves_end))] {
+        let mut replica = Replica::of(3 * PAGE_BYTES);
+        let file = writable(&replica.newest());
+        file.write_all_at(&[0xa5; 8], at).unwrap();
+        length.into_iter().for_each(|length| file.set_len(length).unwrap());
+        replica.cycle(1);
+        replica.cycle(2);
+    }
+}
+
+#[test]
+fn damage_in_a_spare_lasts_only_until_its_page_is_refreshed() {
+    let mut replica = Replica::of(3 * PAGE_BYTES);
+    writable(&replica.spare()).write_all_at(&[0xa5; 8], 9000).unwrap();
+    assert!(!replica.try_cycle(0));
+    check_points(&replica.store, &replica.primary.history);
+    replica.cycle(0);
+    replica.primary.sequence = rehash::REFRESH_EVERY;
+    (0..3).for_each(|_| replica.cycle(0));
+}
+
+#[test]
+fn a_spare_that_a_copy_has_a_link_to_is_not_written() {
+    let mut replica = Replica::of(2 * PAGE_BYTES);
+    let link = replica.folder.path().join("link");
+    fs::hard_link(replica.spare(), &link).unwrap();
+    let before = fs::read(&link).unwrap();
+    replica.cycle(1);
+    assert!(fs::read(&link).unwrap() == before);
+}
+
+#[test]
+fn a_failure_at_any_step_of_staging_leaves_no_wrong_spare() {
+    let mut replica = Replica::of(2 * PAGE_BYTES);
+    for step in 0.. {
+        let before = replica.primary.disks.clone();
+        replica.change(1);
+        let (set, extents) = replica.primary.next_set(replica.store.state().newest);
+        faults::fail_from(Some(step), 5);
+        let staged = stage(&mut replica.store, &set, &extents);
+        faults::fail_from(None, 0);
+        replica.store.drop_staged().unwrap();
+        replica.primary.disks = before;
+        replica.cycle(0);
+        replica.cycle(0);
+        if staged.is_ok() {
+            return assert!(step > 8, "{step} steps");
+        }
+    }
+}
