@@ -18,13 +18,13 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::daemon::guard::Armed;
+use super::daemon::virsh::ASK;
+use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
-use super::endings::Endings;
-use super::guard::Armed;
 use super::host::Host;
-use super::image::{self, DiskImage};
 use super::replicas::{hook, launching};
-use super::virsh::ASK;
+use super::tracking::endings::Endings;
 use crate::service::{Image, VmReport, VmRole, VmState};
 
 /// How often the list is asked for.
@@ -165,7 +165,8 @@ impl Catalog {
             "block-job" => says(&[" completed"]) && !says(&["': Backup"]),
             // The marks change with each instant. All that matters here is whether there are any.
             "metadata-change" => {
-                !says(&[super::marks::MARKS]) || known.as_ref().is_some_and(|known| known.domain.marks.is_empty())
+                !says(&[super::tracking::marks::MARKS])
+                    || known.as_ref().is_some_and(|known| known.domain.marks.is_empty())
             }
             _ => false,
         };

@@ -8,9 +8,9 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
-use super::marks::{self, Recorded};
 use super::replicas::addresses;
 use super::replicas::role::Role;
+use super::tracking::marks::{self, Recorded};
 use crate::domain_disks;
 pub(super) use crate::domain_disks::{Disk, Source};
 use crate::service::VmRole;

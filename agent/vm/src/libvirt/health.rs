@@ -12,8 +12,8 @@ use rustix::fs::{Access, access};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
+use super::daemon::virsh::Virsh;
 use super::host::{Host, field};
-use super::virsh::Virsh;
 use crate::config::LibvirtConfig;
 
 /// How long libvirt may take to say what it can do: after an update it asks each QEMU of the host.

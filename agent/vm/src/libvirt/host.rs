@@ -12,16 +12,16 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
-use super::checkpoints;
+use super::daemon::guard::Guard;
+use super::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use super::disks::image::{self, DiskImage};
+use super::disks::sizes::Sizes;
 use super::domain::{Disk, Domain, Source};
-use super::guard::Guard;
-use super::image::{self, DiskImage};
-use super::last_writes::LastWrites;
 use super::machine::Description;
-use super::marks::{MARKS, Recorded, written};
-use super::scratch::Scratch;
-use super::sizes::Sizes;
-use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use super::reading::scratch::Scratch;
+use super::tracking::checkpoints;
+use super::tracking::last_writes::LastWrites;
+use super::tracking::marks::{MARKS, Recorded, written};
 use crate::aside::aside;
 use crate::vm_path::numbers::Numbers;
 use crate::vm_path::unreadable;
@@ -126,7 +126,7 @@ impl Host {
             checkpoints: checkpoints::ours(checkpoints),
             persistent: field(information, "Persistent:") != Some("no"),
             state: state.trim().to_owned(),
-            is_agent_connected: super::diagnosis::is_agent_connected(xml),
+            is_agent_connected: super::daemon::diagnosis::is_agent_connected(xml),
             description: Description::of(xml, described, information),
         })
     }

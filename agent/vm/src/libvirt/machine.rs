@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
+use super::daemon::virsh::ASK;
 use super::host::{Host, field};
 use super::replicas::definition::files::{self, Kind, is_medium};
 use super::replicas::definition::running::match_running;
@@ -14,7 +15,6 @@ use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::origin::Origin;
 use super::replicas::{boot_disk, machine_disk};
-use super::virsh::ASK;
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::retired::REPLICAS;

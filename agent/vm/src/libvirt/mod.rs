@@ -8,55 +8,41 @@
 //! A disk is compared unless it is certain that the bitmap covers all since the mark. libvirt knows a checkpoint of Landfall's
 //! only during a cycle, so other backup programs work beside it. A failure of `virsh` is judged by the VM's state, never by the
 //! daemon's words, which may be translated.
+//!
+//! | folder | what it is for |
+//! |---|---|
+//! | `daemon` | calls of libvirt |
+//! | `disks` | what a VM's disks are made of |
+//! | `reading` | instants of a VM |
+//! | `tracking` | what was written between two instants |
+//! | `guests` | the system inside a VM |
+//! | `replicas` | replicas and failovers as domains, and the hook |
+//! | `pacemaker` | the VMs that Pacemaker runs |
 
-mod addressing;
-mod cables;
 mod catalog;
-mod checkpoints;
-mod covered;
-mod diagnosis;
-mod disk_server;
+mod daemon;
+mod disks;
 mod domain;
-mod endings;
-mod generation;
-mod guard;
-mod guest;
-mod guest_agent;
+mod guests;
 mod health;
 mod host;
-mod idle;
-mod image;
-mod instants;
-mod job;
-mod last_writes;
-pub mod layers;
 mod machine;
-mod marks;
-mod memory;
-mod monitor;
 mod notes;
-mod off;
 mod pacemaker;
+mod reading;
 pub mod replicas;
-mod scratch;
 mod service;
-mod shared_storage;
-mod shells;
-mod signs;
-mod sizes;
-mod sockets;
 mod stopping;
-mod turns;
-mod untouched;
+mod tracking;
 mod upkeep;
-mod uses;
-pub mod virsh;
 
 #[cfg(test)]
 mod tests;
 
 #[doc(hidden)]
 pub use crate::retired::{has_disk, retired_images};
-pub use guard::{GuardProgram, guard};
+pub use daemon::guard::{GuardProgram, guard};
+pub use daemon::virsh;
+pub use disks::layers;
 pub use health::missing;
 pub use service::{Libvirt, Options};

@@ -4,7 +4,7 @@ use landfall_proto::refusal::quoted;
 use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
-use super::image::untracked;
+use super::disks::image::untracked;
 use crate::instant::Note;
 use crate::service::VmRole;
 

@@ -50,7 +50,7 @@ use self::origin::Origin;
 use self::rehearsal::Rehearsed;
 use self::role::ROLE;
 use self::run_files::closed_folder;
-use super::virsh::{ASK, CHANGE, Virsh};
+use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::service::{Registration, Terms, VmRole};

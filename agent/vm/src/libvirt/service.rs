@@ -14,21 +14,22 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::addressing::{self, Addressing};
-use super::cables::Cables;
 use super::catalog::{Catalog, POLL_EVERY};
-use super::disk_server::Opened;
-use super::guard::{Guard, GuardProgram};
+use super::daemon::guard::{Guard, GuardProgram};
+use super::daemon::virsh::Virsh;
+use super::disks::disk_server::Opened;
+use super::disks::uses::LastUses;
+use super::guests::addressing::{self, Addressing};
+use super::guests::cables::Cables;
+use super::guests::{freezing, signs};
 use super::host::Host;
-use super::instants::Instants;
-use super::last_writes::LastWrites;
 use super::pacemaker::Pacemaker;
+use super::reading::instants::Instants;
+use super::reading::scratch::Scratch;
 use super::replicas::Replicas;
-use super::scratch::Scratch;
 use super::stopping::Obstacles;
-use super::uses::LastUses;
-use super::virsh::Virsh;
-use super::{guest, notes, signs, stopping, upkeep};
+use super::tracking::last_writes::LastWrites;
+use super::{notes, stopping, upkeep};
 use crate::aside::{aside, blocking};
 use crate::config::{LibvirtConfig, StorageConfig};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
@@ -306,7 +307,7 @@ impl VmService for Libvirt {
         let of_vms = self.inner.catalog.all();
         let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents());
         let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
-        let own = own.chain(guest::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
+        let own = own.chain(freezing::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
         Ok(own
             .chain(obstacles)
             .chain(self.inner.addressing.notes())
@@ -362,11 +363,11 @@ impl VmService for Libvirt {
     }
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
-        super::generation::set(&self.inner.host, vm, generation).await
+        super::guests::generation::set(&self.inner.host, vm, generation).await
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
-        super::uses::default_pool(&self.inner.host.virsh).await
+        super::disks::uses::default_pool(&self.inner.host.virsh).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
+use super::daemon::virsh::{ASK, CHANGE};
 use super::domain::Domain;
 use super::host::{Host, field};
-use super::instants::Instants;
 use super::machine::Description;
 use super::pacemaker::Pacemaker;
+use super::reading::instants::Instants;
 use super::replicas::is_locked;
-use super::virsh::{ASK, CHANGE};
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{ASK_AGAIN, VmRole};

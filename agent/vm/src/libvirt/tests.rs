@@ -8,9 +8,9 @@ use std::time::{Duration, Instant as Moment};
 
 use landfall_proto::id::{Root, VmId};
 
-use super::guard::{Armed, Guard, end_leftover};
+use super::daemon::guard::{Armed, Guard, end_leftover};
+use super::daemon::virsh::{URI, Virsh};
 use super::replicas::machine_disk;
-use super::virsh::{URI, Virsh};
 use super::*;
 use crate::attach;
 use crate::config::NodeConfig;

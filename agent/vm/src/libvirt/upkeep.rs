@@ -10,11 +10,12 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::POLL_EVERY;
-use super::guard::end_leftover;
+use super::daemon::guard::end_leftover;
+use super::daemon::virsh::Failure;
+use super::guests::freezing;
+use super::health;
 use super::replicas::hook::forget_readers;
 use super::service::Inner;
-use super::virsh::Failure;
-use super::{guest, health};
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::vm_path::location;
@@ -72,7 +73,7 @@ impl Inner {
 }
 
 async fn poll_forever(inner: Arc<Inner>) {
-    guest::thaw_leftovers(&inner.host);
+    freezing::thaw_leftovers(&inner.host);
     // No VM is known before that, so none is read: what is open is of an earlier service.
     while let Err(failure) = inner.end_leftovers().await {
         inner.blame(Some(failure.into()));

@@ -25,12 +25,12 @@ use tokio::time::{sleep, timeout};
 
 use self::cluster::Resource;
 use super::catalog::{Catalog, Entry};
+use super::daemon::virsh::{ASK, CHANGE, Trouble};
 use super::domain::Domain;
 use super::host::Host;
 use super::machine::Description;
 use super::replicas::hook::{create_folder, write};
 use super::replicas::is_locked;
-use super::virsh::{ASK, CHANGE, Trouble};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::retired::REPLICAS;

@@ -12,7 +12,7 @@ use super::hook::{create_folder, write};
 use super::machine_disk::{tpm_folder, variables_file, within};
 use super::role::Role;
 use crate::aside::blocking;
-use crate::libvirt::virsh::{ASK, CHANGE, Trouble, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, Trouble, Virsh};
 use crate::service::VmRole;
 use crate::xml::{child, content, read};
 

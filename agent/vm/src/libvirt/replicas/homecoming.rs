@@ -6,7 +6,7 @@ use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::Replicas;
 use crate::aside::blocking;
-use crate::libvirt::checkpoints::remove_stored;
+use crate::libvirt::tracking::checkpoints::remove_stored;
 use crate::service::{Image, VmReport};
 use crate::site::{Bars, Reservation, refuse_used};
 use crate::xml::escaped;

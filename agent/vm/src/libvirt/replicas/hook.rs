@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
-use crate::libvirt::virsh::{CHANGE, Trouble, Virsh};
+use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN};
 
 /// Where libvirt looks for hooks, from its daemon's root.

@@ -9,8 +9,8 @@ use roxmltree::{Document, Node};
 
 use super::definition::tree::Element;
 use super::machine_disk::within;
+use crate::libvirt::daemon::virsh::{ASK, Virsh};
 use crate::libvirt::host::field;
-use crate::libvirt::virsh::{ASK, Virsh};
 
 /// Where the kernel lists the network interfaces.
 const INTERFACES: &str = "sys/class/net";

@@ -20,9 +20,9 @@ use super::domains::Domain;
 use super::{Replicas, hook};
 use crate::aside::blocking;
 use crate::instant::Note;
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble};
 use crate::libvirt::domain;
-use crate::libvirt::marks::OURS;
-use crate::libvirt::virsh::{ASK, CHANGE, Failure, Trouble};
+use crate::libvirt::tracking::marks::OURS;
 use crate::retired;
 
 const SNAPSHOTS: &str = "snapshots";

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::libvirt::virsh::{ASK, CHANGE, Failure, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Virsh};
 
 /// QEMU is asked what it can do before the first answer, which takes some ten seconds on a busy machine.
 const BEGIN: Duration = Duration::from_secs(90);

@@ -15,7 +15,7 @@ use landfall_replica::image::{Image, ImageFormat};
 use super::machine_disk::Machine;
 use super::test_node::TestNode;
 use super::*;
-use crate::libvirt::virsh::Trouble;
+use crate::libvirt::daemon::virsh::Trouble;
 use crate::service::Startup;
 use crate::service::StartupImage;
 

@@ -1,0 +1,107 @@
+//! Why a call of `virsh` has failed, by the state of its VM afterwards.
+//!
+//! libvirt's daemon words its errors in the language of its host, so they decide nothing. What `virsh` prints itself, such
+//! as the names of states, is English, and so is what QEMU's guest agent says.
+
+use std::collections::BTreeSet;
+
+use landfall_proto::id::VmId;
+use roxmltree::Document;
+
+use super::virsh::{ASK, Failure, Trouble, Virsh};
+use crate::libvirt::host::field;
+use crate::xml::child;
+
+/// The channel to QEMU's guest agent.
+const AGENT: &str = "org.qemu.guest_agent.0";
+
+/// `failure` of `commands` with its kind, if they are about one VM.
+pub(in crate::libvirt) async fn of(virsh: &Virsh, commands: &[&[&str]], failure: Failure) -> Failure {
+    let words = commands.concat();
+    let vms: BTreeSet<VmId> = words.iter().filter_map(|word| word.parse().ok()).collect();
+    let (Some(vm), 1, Trouble::Other) = (vms.first(), vms.len(), failure.trouble) else { return failure };
+    let trouble = trouble(virsh, &vm.to_string(), &words, &failure.said).await.unwrap_or_else(|second| second.trouble);
+    Failure { trouble, ..failure }
+}
+
+/// The answers to questions that must not fail.
+async fn ask<const N: usize>(virsh: &Virsh, questions: [&[&str]; N]) -> Result<[String; N], Failure> {
+    match virsh.each_undiagnosed(ASK, &questions).await? {
+        (_, Some(failure)) => Err(failure),
+        (mut answers, None) => Ok(std::array::from_fn(|_| answers.remove(0))),
+    }
+}
+
+/// That the VM is gone or off, if it is.
+async fn absence(virsh: &Virsh, id: &str) -> Result<Option<Trouble>, Failure> {
+    let [running, all] = ask(virsh, [&["list", "--uuid"], &["list", "--all", "--uuid"]]).await?;
+    Ok(match (all.contains(id), running.contains(id)) {
+        (false, _) => Some(Trouble::NoDomain),
+        (true, false) => Some(Trouble::NotRunning),
+        (true, true) => None,
+    })
+}
+
+async fn trouble(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Result<Trouble, Failure> {
+    if let Some(trouble) = absence(virsh, id).await? {
+        return Ok(trouble);
+    }
+    match of_running(virsh, id, words, said).await {
+        // It may have stopped at this moment.
+        Err(failure) if failure.trouble == Trouble::Other => absence(virsh, id).await?.ok_or(failure),
+        found => found,
+    }
+}
+
+async fn of_running(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Result<Trouble, Failure> {
+    let has = |word: &str| words.contains(&word);
+    if has("domfsfreeze") || has("domfsthaw") {
+        let [xml] = ask(virsh, [&["dumpxml", id]]).await?;
+        return Ok(match is_agent_connected(&xml) {
+            false => Trouble::GuestAgentAbsent,
+            true if said.contains("has been disabled") => Trouble::GuestAgentRefuses,
+            true => Trouble::NoGuestAgent,
+        });
+    }
+    if has("backup-dumpxml") {
+        let [job] = ask(virsh, [&["domjobinfo", id]]).await?;
+        return Ok(if field(&job, "Operation:") == Some("Backup") { Trouble::Other } else { Trouble::NoJob });
+    }
+    // First, because the next question would wait for the same lock.
+    let [control, xml] = ask(virsh, [&["domcontrol", id], &["dumpxml", id]]).await?;
+    if control.trim() != "ok" {
+        return Ok(Trouble::Busy);
+    }
+    let [job] = ask(virsh, [&["domjobinfo", id]]).await?;
+    Ok(match field(&job, "Job type:") == Some("None") {
+        false => Trouble::Busy,
+        true if has("domjobabort") => Trouble::NoJob,
+        true if (has("backup-begin") || has("--redefine-validate")) && has_block_job(virsh, id, &xml).await? => {
+            Trouble::Busy
+        }
+        true if has("--redefine-validate") => Trouble::TrackingLost,
+        true => Trouble::Other,
+    })
+}
+
+pub(in crate::libvirt) fn is_agent_connected(xml: &str) -> bool {
+    Document::parse(xml).is_ok_and(|document| {
+        let mut targets = document.descendants().filter(|node| node.attribute("name") == Some(AGENT));
+        targets.any(|target| target.attribute("state") == Some("connected"))
+    })
+}
+
+/// Whether a disk is being copied, committed or pulled.
+async fn has_block_job(virsh: &Virsh, id: &str, xml: &str) -> Result<bool, Failure> {
+    let disks: Vec<String> = Document::parse(xml).map_or(Vec::new(), |document| {
+        let disks = document.descendants().filter(|node| node.has_tag_name("disk"));
+        disks.filter_map(|disk| child(disk, "target")?.attribute("dev").map(str::to_owned)).collect()
+    });
+    for disk in disks {
+        let [job] = ask(virsh, [&["blockjob", id, &disk, "--raw"]]).await?;
+        if !job.trim().is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,369 @@
+//! A process apart that ends what the VM service has begun, where that dies before it could.
+//!
+//! A backup job whose service is gone would fill its scratch files until the guest stops. The service writes what is to
+//! be ended into a pipe before it begins it. Whatever kills the service closes the pipe; then the guard ends what is
+//! still open, and itself. Nothing in its lines is text of a user.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fmt;
+use std::fs;
+use std::io::{BufRead, Write};
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use roxmltree::Document;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use crate::libvirt::replicas::hook::is_helper;
+use crate::libvirt::tracking::checkpoints::withdraw;
+use crate::libvirt::tracking::memory::remove_unmarked;
+
+/// How the names of this service's sockets begin.
+pub(in crate::libvirt) const SOCKET: &str = "lf-";
+/// How long the guard waits before it tries again what did not work.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Something that must not outlive the VM service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::libvirt) enum Armed {
+    /// The backup job of a VM, which serves disks on the socket with this name, and its checkpoints.
+    Job(VmId, String),
+    /// A process with this number that has this word among its arguments: a `qemu-nbd` and its socket, or `virsh event`.
+    Server(i32, String),
+    /// The bitmaps of this name in the memory of a VM's QEMU, unless a mark names them.
+    Bitmap(VmId, String),
+    /// The frozen file systems of a guest.
+    Frozen(VmId),
+    /// A helper's domain.
+    Helper(VmId),
+}
+
+impl fmt::Display for Armed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Job(vm, socket) => write!(f, "job {vm} {socket}"),
+            Self::Server(pid, socket) => write!(f, "server {pid} {socket}"),
+            Self::Bitmap(vm, name) => write!(f, "bitmap {vm} {name}"),
+            Self::Frozen(vm) => write!(f, "frozen {vm} guest"),
+            Self::Helper(id) => write!(f, "helper {id} domain"),
+        }
+    }
+}
+
+impl Armed {
+    fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        match (words.next()?, words.next()?, words.next()?.to_owned()) {
+            ("job", vm, socket) => Some(Self::Job(vm.parse().ok()?, socket)),
+            ("bitmap", vm, name) => Some(Self::Bitmap(vm.parse().ok()?, name)),
+            ("frozen", vm, _) => Some(Self::Frozen(vm.parse().ok()?)),
+            ("helper", id, _) => Some(Self::Helper(id.parse().ok()?)),
+            ("server", pid, socket) => Some(Self::Server(pid.parse().ok()?, socket)),
+            _ => None,
+        }
+    }
+}
+
+/// How to run this program as a guard: something that ends up in [`guard`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuardProgram {
+    /// The program.
+    pub program: PathBuf,
+    /// Its arguments; libvirt's URI follows them.
+    pub arguments: Vec<OsString>,
+}
+
+impl Default for GuardProgram {
+    /// This very program, even where its file was replaced, as `landfall vm-guard`.
+    fn default() -> Self {
+        Self { program: "/proc/self/exe".into(), arguments: vec!["vm-guard".into()] }
+    }
+}
+
+/// The service's end of the pipe.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Guard {
+    program: GuardProgram,
+    uri: String,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The process, and the pipe to it.
+    process: Option<(Child, ChildStdin)>,
+    /// What is armed.
+    all: BTreeSet<Armed>,
+}
+
+impl Guard {
+    /// A guard that is started when the first thing is begun.
+    pub(in crate::libvirt) fn new(program: GuardProgram, uri: &str) -> Self {
+        Self { program, uri: uri.to_owned(), state: Mutex::default() }
+    }
+
+    /// Has `open` ended when this process ends. Refused where that cannot be had: then it must not be begun.
+    pub(in crate::libvirt) fn arm(&self, open: &Armed) -> Result<(), Refusal> {
+        let State { process, all } = &mut *self.state.lock();
+        let line = format!("open {open}\n");
+        all.insert(open.clone());
+        if process.as_mut().is_some_and(|(_, pipe)| pipe.write_all(line.as_bytes()).is_ok()) {
+            return Ok(());
+        }
+        if let Some((mut gone, pipe)) = process.take() {
+            drop(pipe);
+            _ = gone.wait();
+        }
+        match self.start(all) {
+            Ok(started) => {
+                *process = Some(started);
+                Ok(())
+            }
+            Err(error) => {
+                all.remove(open);
+                let message = format!("no VM can be read, because the guard of the VM service does not start: {error}");
+                Err(Refusal::new(Class::Failed, "no_guard", message)
+                    .remedy("see whether this node can start more processes: `ulimit -u`, `free -m`"))
+            }
+        }
+    }
+
+    /// The `virsh` that begins what is armed. It keeps the pipe open: if it outlives this process, the guard waits for it
+    /// and does not come too early.
+    pub(in crate::libvirt) fn awaited(&self, virsh: &Virsh) -> Virsh {
+        let state = self.state.lock();
+        virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
+    }
+
+    /// `open` has ended.
+    pub(in crate::libvirt) fn disarm(&self, open: &Armed) {
+        let State { process, all } = &mut *self.state.lock();
+        all.remove(open);
+        if let Some((_, pipe)) = process {
+            // If the guard is gone, the next one does not get this entry.
+            _ = pipe.write_all(format!("ended {open}\n").as_bytes());
+        }
+    }
+
+    fn start(&self, all: &BTreeSet<Armed>) -> std::io::Result<(Child, ChildStdin)> {
+        let mut child = Command::new(&self.program.program)
+            .args(&self.program.arguments)
+            .arg(&self.uri)
+            // Who ends the group of the service does not mean the guard.
+            .process_group(0)
+            .current_dir("/")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
+        let Some(mut pipe) = child.stdin.take() else { return Err(std::io::Error::other("it has no input")) };
+        for open in all {
+            pipe.write_all(format!("open {open}\n").as_bytes())?;
+        }
+        Ok((child, pipe))
+    }
+}
+
+/// Runs as a guard until the pipe at the standard input has ended and nothing is left open. `arguments` has libvirt's URI.
+pub fn guard(arguments: &[OsString]) -> ExitCode {
+    let [uri] = arguments else {
+        eprintln!("landfall vm-guard is started by the VM service, never by hand");
+        return ExitCode::from(Class::Usage.exit_code());
+    };
+    let virsh = Virsh::new(uri.to_string_lossy());
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("the guard of the VM service cannot start: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    runtime.block_on(async {
+        // systemd stops all processes of a unit together, but this one must outlive the service.
+        let signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+        end_all(&virsh, left_open(std::io::stdin().lock())).await;
+        drop(signals);
+    });
+    ExitCode::SUCCESS
+}
+
+/// What is open when the pipe has ended.
+fn left_open(input: impl BufRead) -> BTreeSet<Armed> {
+    let mut all = BTreeSet::new();
+    for line in input.lines().map_while(Result::ok) {
+        let Some((verb, open)) = line.split_once(' ') else { continue };
+        match (verb, Armed::parse(open)) {
+            ("open", Some(open)) => _ = all.insert(open),
+            ("ended", Some(open)) => _ = all.remove(&open),
+            _ => eprintln!("the guard of the VM service does not understand {line:?}"),
+        }
+    }
+    all
+}
+
+async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
+    let ends = all.iter().map(|open| async move {
+        end(virsh, open).await;
+        // Nobody may read this any more, and the others are still to be ended.
+        _ = writeln!(std::io::stderr(), "the VM service is gone: ended {open}");
+    });
+    futures_util::future::join_all(ends).await;
+}
+
+/// Ends `open`, however long libvirt or the guest do not answer.
+pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
+    loop {
+        let ended = match open {
+            Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
+            Armed::Server(pid, socket) => end_server(*pid, socket),
+            Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
+            Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
+            Armed::Frozen(vm) => {
+                ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
+            }
+        };
+        if ended {
+            return;
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
+    match virsh.run(CHANGE, &["destroy", &id.to_string()]).await {
+        Ok(_) | Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Sends `command` to the agent of a guest.
+pub(in crate::libvirt) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
+    virsh.to_guest(vm, 20, &[command, &vm.to_string()]).await.map(drop)
+}
+
+/// Whether a failure of the guest's agent shows that there is no freeze of ours to end.
+pub(in crate::libvirt) fn is_unfrozen(failure: &Failure) -> bool {
+    matches!(
+        failure.trouble,
+        Trouble::GuestAgentAbsent | Trouble::GuestAgentRefuses | Trouble::NoDomain | Trouble::NotRunning
+    )
+}
+
+/// The name of the socket and the scratch files of a backup job.
+fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
+    let job = Document::parse(job).ok()?;
+    let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
+    let files = job.descendants().filter(|node| node.has_tag_name("scratch")).filter_map(|node| node.attribute("file"));
+    Some((socket.to_owned(), files.map(PathBuf::from).collect()))
+}
+
+/// The name of the socket on which a job of `vm` serves disks now.
+pub(in crate::libvirt) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Option<String>, Failure> {
+    match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
+        Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
+        job => Ok(parts(&job?).map(|(socket, _)| socket)),
+    }
+}
+
+/// Ends the job of `vm` that serves disks on `socket`, if that is there, and withdraws the checkpoints.
+pub(in crate::libvirt) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(), Failure> {
+    // `domjobabort` ends any job, a migration too.
+    if job_socket(virsh, vm).await?.is_some_and(|open| open == socket) {
+        match virsh.run(CHANGE, &["domjobabort", &vm.to_string()]).await {
+            Ok(_) | Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    withdraw(virsh, vm, socket).await
+}
+
+/// Ends every job whose socket is one of ours, when none of this process can be open, and withdraws the checkpoints that
+/// an earlier service has left. Gives the scratch files of the jobs that go on all the same.
+pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
+    let mut used = Vec::new();
+    for vm in listed(virsh, &["list", "--uuid"]).await? {
+        if is_helper(vm) {
+            drop(end_helper(virsh, vm).await);
+            continue;
+        }
+        // Without a diagnosis, since nearly no VM has a job.
+        let Ok((job, None)) = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await else {
+            continue;
+        };
+        let Some((socket, files)) = parts(&job.concat()).filter(|(socket, _)| socket.starts_with(SOCKET)) else {
+            continue;
+        };
+        if end_job(virsh, vm, &socket).await.is_err() {
+            used.extend(files);
+        }
+    }
+    for vm in listed(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
+        if let Err(failure) = withdraw(virsh, vm, "").await {
+            tracing::warn!(%vm, %failure, "the checkpoints of an earlier service stay until the VM is read");
+        }
+    }
+    Ok(used)
+}
+
+async fn listed(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
+    Ok(virsh.run(ASK, command).await?.split_whitespace().filter_map(|id| id.parse().ok()).collect())
+}
+
+/// Ends the server `pid` where it is still the one on `socket`; whether it is gone.
+fn end_server(pid: i32, socket: &str) -> bool {
+    let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    if !String::from_utf8_lossy(&command).contains(socket) {
+        return true;
+    }
+    Pid::from_raw(pid).is_none_or(|pid| kill_process(pid, Signal::TERM).is_err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_still_open_when_the_pipe_ends_is_ended() {
+        // Waits for input that never comes, under the name of a socket.
+        let spawn =
+            |socket: &str| Command::new("sh").args(["-c", "read line", socket]).stdin(Stdio::piped()).spawn().unwrap();
+        let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(spawn);
+        let pid = |child: &Child| child.id() as i32;
+        let input = format!(
+            "open server {} lf-a\nopen server {} lf-b\nnonsense\nended server {1} lf-b\nopen server {} lf-x\n",
+            pid(&left),
+            pid(&ended),
+            pid(&other)
+        );
+        end_all(&Virsh::new("qemu:///system"), left_open(input.as_bytes())).await;
+        assert!(!left.wait().unwrap().success());
+        for still in [&mut ended, &mut other] {
+            assert_eq!(still.try_wait().unwrap(), None, "it was ended before, or is another program");
+            still.kill().unwrap();
+            still.wait().unwrap();
+        }
+    }
+
+    #[test]
+    fn each_line_reads_back() {
+        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
+        for open in [
+            Armed::Job(vm, "lf-1".to_owned()),
+            Armed::Server(7, "lf-2".to_owned()),
+            Armed::Bitmap(vm, "landfall-r1-3".to_owned()),
+            Armed::Helper(vm),
+        ] {
+            assert_eq!(Armed::parse(&open.to_string()), Some(open));
+        }
+        assert_eq!(Armed::parse("job x lf-1"), None);
+    }
+}

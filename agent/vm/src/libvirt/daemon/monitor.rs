@@ -1,0 +1,33 @@
+//! Commands to the QEMU of a VM, past libvirt. The first one makes libvirt call the VM tainted until it stops.
+
+use landfall_proto::id::VmId;
+use serde_json::{Value, json};
+
+use super::virsh::{CHANGE, Failure, Trouble, Virsh};
+
+/// Runs one command of QEMU's machine protocol; gives what it returns.
+pub(in crate::libvirt) async fn run(
+    virsh: &Virsh,
+    vm: VmId,
+    command: &str,
+    arguments: Value,
+) -> Result<Value, Failure> {
+    let question = json!({ "execute": command, "arguments": arguments }).to_string();
+    let answer = virsh.run(CHANGE, &["qemu-monitor-command", &vm.to_string(), &question]).await?;
+    returned(&answer).map_err(|why| Failure { trouble: Trouble::Other, said: format!("QEMU refuses {command}: {why}") })
+}
+
+/// Runs all `actions` at one moment, or none.
+pub(in crate::libvirt) async fn together(virsh: &Virsh, vm: VmId, actions: Vec<(&str, Value)>) -> Result<(), Failure> {
+    let actions: Vec<Value> = actions.into_iter().map(|(kind, data)| json!({ "type": kind, "data": data })).collect();
+    run(virsh, vm, "transaction", json!({ "actions": actions })).await.map(drop)
+}
+
+/// `virsh` succeeds also if QEMU refuses.
+fn returned(answer: &str) -> Result<Value, String> {
+    let mut answer: Value = serde_json::from_str(answer).map_err(|error| error.to_string())?;
+    match answer.get_mut("return") {
+        Some(value) => Ok(value.take()),
+        None => Err(answer["error"]["desc"].as_str().unwrap_or("it gives no reason").to_owned()),
+    }
+}

@@ -1,0 +1,290 @@
+//! `virsh` processes that stay connected and read commands: to start one costs more than most commands do.
+//!
+//! Such a shell has no exit code for a command, and it echoes what it reads. So words that only `echo` can print mark
+//! where each answer ends. A call never waits for another one: if no shell is idle, it starts one.
+
+use std::ffi::OsStr;
+use std::hash::{BuildHasher, RandomState};
+use std::os::fd::OwnedFd;
+use std::process::Stdio;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::process::{Child, ChildStderr, Command};
+use tokio::time::{Instant, sleep_until};
+
+use super::virsh::{Output, line};
+
+/// The most shells that stay. More calls at the same time are rare, because the cycles of VMs are spread.
+const IDLE_MAX: usize = 8;
+/// For how long a shell stays without a call.
+const IDLE_FOR: Duration = Duration::from_secs(60);
+/// The longest line: a `virsh` without readline would cut it at 1024 bytes, and run both parts.
+const LINE_MAX: usize = 1000;
+/// A child gets only three files. So one socket is input and output, and the file to be held arrives as the output.
+const START: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
+/// What `virsh` says when it has lost its connection, or has none.
+const CONNECTION_LOST: [&str; 3] = ["error: Disconnected from", "error: Reconnected to", "error: failed to connect"];
+
+/// The idle shells of one daemon, the longest idle first.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Shells(Mutex<Idle>);
+
+#[derive(Debug, Default)]
+struct Idle {
+    shells: Vec<(Instant, Shell)>,
+    /// Whether a task ends those that have been idle for too long.
+    is_swept: bool,
+}
+
+/// It is killed when it is dropped, and so with a call that is given up.
+#[derive(Debug)]
+struct Shell {
+    process: Child,
+    socket: UnixStream,
+    errors: ChildStderr,
+    /// In its marks, so that no text of a VM can look like one.
+    number: u64,
+    /// The inode of the file that it keeps open.
+    holds: Option<u64>,
+}
+
+impl Shells {
+    /// Runs `commands` in a shell that keeps `held` open. `None` if no shell can run them: then none of them has run.
+    pub(in crate::libvirt) async fn call(
+        self: &Arc<Self>,
+        (program, uri): (&OsStr, &str),
+        held: Option<&OwnedFd>,
+        commands: &[&[&str]],
+    ) -> Option<Output> {
+        // readline takes other bytes for keys that edit the line.
+        let is_plain = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        if !is_plain || script(0, commands).len() > LINE_MAX {
+            return None;
+        }
+        let holds = held.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
+        let mut shell = match self.take(holds) {
+            Some(shell) => shell,
+            None => Shell::start(program, uri, held, holds).await?,
+        };
+        let (output, is_usable) = shell.run(commands).await;
+        if is_usable {
+            self.put_back(shell);
+        }
+        Some(output)
+    }
+
+    /// The shell that was used last, so that those that are not needed end.
+    fn take(&self, holds: Option<u64>) -> Option<Shell> {
+        let shells = &mut self.0.lock().shells;
+        shells.retain_mut(|(_, shell)| shell.is_quiet());
+        let place = shells.iter().rposition(|(_, shell)| shell.holds == holds)?;
+        Some(shells.remove(place).1)
+    }
+
+    fn put_back(self: &Arc<Self>, shell: Shell) {
+        let Idle { shells, is_swept } = &mut *self.0.lock();
+        shells.push((Instant::now() + IDLE_FOR, shell));
+        shells.drain(..shells.len().saturating_sub(IDLE_MAX));
+        if !std::mem::replace(is_swept, true) {
+            tokio::spawn(sweep(Arc::downgrade(self)));
+        }
+    }
+
+    /// Ends the shells whose time is over. Gives the time of the next one.
+    fn end_unused(&self) -> Option<Instant> {
+        let Idle { shells, is_swept } = &mut *self.0.lock();
+        shells.retain(|(until, _)| *until > Instant::now());
+        *is_swept = !shells.is_empty();
+        shells.first().map(|(until, _)| *until)
+    }
+}
+
+async fn sweep(shells: Weak<Shells>) {
+    while let Some(next) = shells.upgrade().and_then(|shells| shells.end_unused()) {
+        sleep_until(next).await;
+    }
+}
+
+impl Shell {
+    /// A shell that has connected and answered.
+    async fn start(program: &OsStr, uri: &str, held: Option<&OwnedFd>, holds: Option<u64>) -> Option<Self> {
+        let (socket, theirs) = std::os::unix::net::UnixStream::pair().ok()?;
+        socket.set_nonblocking(true).ok()?;
+        let held = held.map(OwnedFd::try_clone).transpose().ok()?;
+        let mut process = Command::new("/bin/sh")
+            .args(["-c", START, "sh"])
+            .arg(program)
+            .args(["-q", "-c", uri])
+            // English, and neither the key bindings nor the history of the user.
+            .envs([("LC_ALL", "C"), ("TERM", "dumb"), ("INPUTRC", "/dev/null"), ("XDG_CACHE_HOME", "/dev/null")])
+            .stdin(OwnedFd::from(theirs))
+            .stdout(held.map_or_else(Stdio::null, Stdio::from))
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .ok()?;
+        let (socket, errors) = (UnixStream::from_std(socket).ok()?, process.stderr.take()?);
+        let mut shell = Self { process, socket, errors, number: RandomState::new().hash_one(uri), holds };
+        let (greeting, is_usable) = shell.run(&[]).await;
+        (is_usable && greeting.succeeded).then_some(shell)
+    }
+
+    /// Whether it runs and has said nothing since its last call. It reports a daemon that has gone.
+    fn is_quiet(&mut self) -> bool {
+        matches!(self.process.try_wait(), Ok(None)) && rustix::io::ioctl_fionread(&self.errors) == Ok(0)
+    }
+
+    /// What `commands` printed, and whether the shell can take another call.
+    async fn run(&mut self, commands: &[&[&str]]) -> (Output, bool) {
+        // On a line of its own: nothing of a line runs that has a wrong option.
+        let (end, typed) = (printed(self.number, "end"), typed(self.number, "end"));
+        let input = format!("{}\necho --err {typed}; echo {typed}\n", script(self.number, commands));
+        let (mut answer, mut errors, last_error) = (Vec::new(), Vec::new(), format!("error: {end}\n"));
+        let exchange = async {
+            let is_sent = self.socket.write_all(input.as_bytes()).await.is_ok();
+            let (answered, complained) = tokio::join!(
+                read_until(&mut self.socket, &end, &mut answer),
+                read_until(&mut self.errors, &last_error, &mut errors)
+            );
+            is_sent && answered && complained
+        };
+        let is_whole = tokio::select! {
+            biased;
+            is_whole = exchange => is_whole,
+            _ = self.process.wait() => false,
+        };
+        let errors = String::from_utf8_lossy(&errors).replace(&last_error, "");
+        let is_usable = is_whole && !CONNECTION_LOST.iter().any(|words| errors.contains(words));
+        let (answer, between) = (String::from_utf8_lossy(&answer), printed(self.number, "next"));
+        // Before the first mark and behind the last one is the echo of the input.
+        let mut answers: Vec<String> = answer.split(&between).skip(1).map(str::to_owned).collect();
+        let has_run = answers.pop().is_some() && is_usable;
+        let succeeded = has_run && !errors.lines().any(|line| line.starts_with("error:"));
+        (Output { answers: if has_run { answers } else { Vec::new() }, errors, succeeded }, is_usable)
+    }
+}
+
+/// The line that runs `commands`, with a mark on both sides of each.
+fn script(number: u64, commands: &[&[&str]]) -> String {
+    let mark = format!("echo {}", typed(number, "next"));
+    commands.iter().fold(mark.clone(), |script, command| format!("{script}; {}; {mark}", line(command)))
+}
+
+/// A mark as it is given to `echo`: the quotes tell it from what that prints.
+fn typed(number: u64, name: &str) -> String {
+    format!("{name}''{number:016x}")
+}
+
+fn printed(number: u64, name: &str) -> String {
+    format!("{name}{number:016x}")
+}
+
+/// Reads into `bytes` until they contain `mark`; `false` if the stream ends first.
+async fn read_until(stream: &mut (impl AsyncRead + Unpin), mark: &str, bytes: &mut Vec<u8>) -> bool {
+    loop {
+        let searched = bytes.len().saturating_sub(mark.len());
+        bytes.reserve(16 << 10);
+        if !matches!(stream.read_buf(bytes).await, Ok(1..)) {
+            return false;
+        }
+        if String::from_utf8_lossy(&bytes[searched..]).contains(mark) {
+            return true;
+        }
+    }
+}
+
+/// These hold what is assumed of `virsh` against the installed one. Its test driver keeps its state in the process.
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::future::join_all;
+    use futures_util::poll;
+
+    use super::*;
+
+    fn shells(test: &str) -> Option<Arc<Shells>> {
+        let has_virsh = std::process::Command::new("virsh").arg("--version").output().is_ok();
+        if !has_virsh {
+            assert!(std::env::var_os("LANDFALL_NEED_LIBVIRT").is_none(), "{test}: it needs virsh");
+            landfall_kit::say_skipped(test, "it needs virsh");
+        }
+        has_virsh.then(Arc::default)
+    }
+
+    async fn call(shells: &Arc<Shells>, held: Option<&OwnedFd>, commands: &[&[&str]]) -> Option<Output> {
+        shells.call(("virsh".as_ref(), "test:///default"), held, commands).await
+    }
+
+    async fn state(shells: &Arc<Shells>) -> String {
+        call(shells, None, &[&["domstate", "test"]]).await.unwrap().answers.concat().trim().to_owned()
+    }
+
+    async fn suspend(shells: &Arc<Shells>) {
+        assert!(call(shells, None, &[&["suspend", "test"]]).await.unwrap().succeeded);
+        assert_eq!(state(shells).await, "paused", "the same process answers");
+    }
+
+    #[tokio::test]
+    async fn each_answer_and_each_error_belongs_to_its_call() {
+        let Some(shells) = shells("each answer and each error belongs to its call") else { return };
+        suspend(&shells).await;
+        let text = (b' '..=b'~').map(char::from).collect::<String>().repeat(6) + "!! \\";
+        let some = call(&shells, None, &[&["echo", &text], &["domstate", "none"], &["domid", "test"]]).await.unwrap();
+        assert_eq!((some.answers, some.succeeded), (vec![text, String::new(), "1\n".to_owned()], false));
+        assert!(some.errors.starts_with("error: failed to get domain 'none'"), "{}", some.errors);
+        let wrong = call(&shells, None, &[&["resume", "test"], &["dumpxml", "--wrong"]]).await.unwrap();
+        assert!(!wrong.succeeded && wrong.answers.is_empty() && wrong.errors.contains("--wrong"));
+        let good = call(&shells, None, &[&["domstate", "test"]]).await.unwrap();
+        assert_eq!((good.answers.concat().trim(), good.errors.as_str(), good.succeeded), ("paused", "", true));
+        for unfit in ["a\tb", "a\nb", "grün", &"a".repeat(LINE_MAX)] {
+            assert!(call(&shells, None, &[&["echo", unfit]]).await.is_none(), "{unfit}");
+        }
+        assert!(Arc::<Shells>::default().call(("/nowhere".as_ref(), "test:///default"), None, &[]).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_shell_is_replaced_if_its_call_was_given_up_or_it_has_spoken_unasked() {
+        let Some(shells) = shells("a shell is replaced") else { return };
+        suspend(&shells).await;
+        assert!(poll!(pin!(call(&shells, None, &[&["event", "--all", "--loop"]]))).is_pending());
+        assert_eq!(state(&shells).await, "running");
+
+        suspend(&shells).await;
+        let mut shell = shells.take(None).unwrap();
+        shell.socket.write_all(b"echo --err unasked; echo has''spoken\n").await.unwrap();
+        assert!(read_until(&mut shell.socket, "hasspoken", &mut Vec::new()).await);
+        shells.put_back(shell);
+        assert_eq!(state(&shells).await, "running");
+    }
+
+    #[tokio::test]
+    async fn few_shells_stay_and_not_for_long() {
+        let Some(shells) = shells("few shells stay and not for long") else { return };
+        join_all((0..IDLE_MAX + 2).map(|_| state(&shells))).await;
+        assert_eq!(shells.0.lock().shells.len(), IDLE_MAX);
+        tokio::time::pause();
+        tokio::time::sleep(IDLE_FOR + Duration::from_secs(1)).await;
+        assert!(shells.0.lock().shells.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_shell_whose_service_has_died_holds_its_file_until_its_command_has_ended() {
+        let Some(shells) = shells("a shell holds its file") else { return };
+        let (mut guard, held) = std::io::pipe().map(|(read, write)| (read, OwnedFd::from(write))).unwrap();
+        suspend(&shells).await;
+        let answer = call(&shells, Some(&held), &[&["domstate", "test"]]).await.unwrap();
+        assert_eq!(answer.answers.concat().trim(), "running", "a shell without the file is not taken");
+        let (_, mut shell) = shells.0.lock().shells.pop().unwrap();
+        let began = Instant::now();
+        shell.socket.write_all(b"event --all --timeout 1\n").await.unwrap();
+        shell.socket.shutdown().await.unwrap();
+        drop(held);
+        std::io::copy(&mut guard, &mut std::io::sink()).unwrap();
+        assert!(began.elapsed() >= Duration::from_secs(1));
+    }
+}

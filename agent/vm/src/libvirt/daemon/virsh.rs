@@ -1,0 +1,357 @@
+//! The calls of `virsh`. A call that hangs is ended by killing its process, and a crash of libvirt's client harms nobody
+//! else. The VM service keeps processes for its next calls (`shells`); other calls start one each.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::os::fd::OwnedFd;
+use std::process::Stdio;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::diagnosis;
+use super::shells::Shells;
+
+/// How long a call may take that only asks.
+pub const ASK: Duration = Duration::from_secs(20);
+/// How long a call may take that waits for the VM's lock: libvirt itself gives up after 30 s.
+pub const CHANGE: Duration = Duration::from_secs(45);
+
+/// Stands between the answers of several commands: no XML and no name of libvirt's can have it.
+const SEPARATOR: &str = "\u{1e}";
+
+/// Where libvirt's daemon of this host answers.
+pub const URI: &str = crate::config::LIBVIRT_URI;
+
+/// The way to one libvirt daemon.
+#[derive(Clone, Debug)]
+pub struct Virsh {
+    program: OsString,
+    uri: String,
+    held: Option<Arc<OwnedFd>>,
+    shells: Option<Arc<Shells>>,
+    /// Held during each command to the agent of a guest.
+    guests: Arc<Mutex<BTreeMap<VmId, Weak<tokio::sync::Mutex<()>>>>>,
+}
+
+/// What came of a call.
+pub(in crate::libvirt) struct Output {
+    /// What each command printed. There are fewer if the call ended early.
+    pub answers: Vec<String>,
+    /// The standard error of all of them.
+    pub errors: String,
+    /// Whether no failure was reported. An exit code is the last command's alone.
+    pub succeeded: bool,
+}
+
+/// What went wrong, as far as something depends on it. It is found by asking for the VM's state afterwards, so the
+/// kinds that are about a VM need a command that names it by its UUID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    /// `virsh` is not installed.
+    Missing,
+    /// It gave no answer in time and was ended.
+    Silent,
+    /// The daemon cannot be reached.
+    NoDaemon,
+    /// The daemon answers, but not to this user.
+    Denied,
+    /// There is no such VM, or it has just left for another host.
+    NoDomain,
+    /// The VM is off.
+    NotRunning,
+    /// The VM has no job that could be ended.
+    NoJob,
+    /// Somebody else has the VM's lock or a job with it.
+    Busy,
+    /// What was written since a checkpoint is not known any more.
+    TrackingLost,
+    /// The guest's agent does not answer.
+    NoGuestAgent,
+    /// The guest has no agent, or that does not run: nothing was sent to it.
+    GuestAgentAbsent,
+    /// The guest's agent does not take the command: it is forbidden, or somebody else has frozen the guest.
+    GuestAgentRefuses,
+    /// This host's QEMU does not have the machine type. Only a hint: a daemon that does not speak English gives `Other`.
+    MachineType,
+    /// Anything else: it is reported and tried again.
+    Other,
+}
+
+impl Trouble {
+    /// What is known without asking again. That it has no connection, `virsh` says itself.
+    fn of(said: &str) -> Self {
+        let said = said.to_lowercase();
+        let says = |words: &[&str]| words.iter().any(|word| said.contains(word));
+        match says(&["failed to connect to the hypervisor"]) {
+            true if says(&["permission denied", "authentication", "polkit"]) => Self::Denied,
+            true => Self::NoDaemon,
+            false if says(&["does not support machine type"]) => Self::MachineType,
+            false => Self::Other,
+        }
+    }
+}
+
+/// A call that failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// What kind of failure it is.
+    pub trouble: Trouble,
+    /// What `virsh` said, in one line.
+    pub said: String,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.said)
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(Failure { trouble, said }: Failure) -> Self {
+        let (class, code, remedy) = match trouble {
+            Trouble::Missing => (
+                Class::Failed,
+                "virsh_missing",
+                "install it: `apt install libvirt-clients` on Debian and Ubuntu, `dnf install libvirt-client` on RHEL",
+            ),
+            Trouble::NoDaemon => (
+                Class::Unreachable,
+                "libvirt_unreachable",
+                "start libvirt's daemon on this node: `systemctl start libvirtd` (or `virtqemud`)",
+            ),
+            Trouble::Denied => (
+                Class::Refused,
+                "libvirt_denied",
+                "run the VM service as root, or add its user to the group `libvirt` and restart it",
+            ),
+            Trouble::Busy => (
+                Class::Failed,
+                "vm_busy",
+                "no action is needed: it is tried again when the other job has ended; `virsh domjobinfo VM` shows it",
+            ),
+            Trouble::NoDomain => (Class::NotFound, "not_found", "`virsh list --all` shows the VMs of this node"),
+            Trouble::Silent => {
+                (Class::Unreachable, "libvirt_silent", "see what libvirt does: `journalctl -u libvirtd`")
+            }
+            _ => (Class::Failed, "libvirt", "libvirt's log says more: `journalctl -u libvirtd`"),
+        };
+        Self::new(class, code, said).remedy(remedy)
+    }
+}
+
+impl Virsh {
+    /// The daemon at `uri`.
+    pub fn new(uri: impl Into<String>) -> Self {
+        Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None, guests: Arc::default() }
+    }
+
+    /// The same daemon, by processes that stay for further calls.
+    pub(in crate::libvirt) fn with_shells(self) -> Self {
+        Self { shells: Some(Arc::default()), ..self }
+    }
+
+    /// The same daemon, by processes that keep `file` open as long as they run.
+    pub(super) fn holding(&self, file: Option<OwnedFd>) -> Self {
+        Self { held: file.map(Arc::new), ..self.clone() }
+    }
+
+    /// Whether the daemon is the one that this host's init system runs.
+    pub(in crate::libvirt) fn is_system(&self) -> bool {
+        self.uri == URI
+    }
+
+    /// Runs one command; gives what it printed.
+    pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
+        let Output { answers, errors, succeeded } = self.call(deadline, &[arguments]).await?;
+        if succeeded { Ok(answers.concat()) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
+    }
+
+    /// Runs several commands in one call. All of them run, whatever fails; anything on standard error is a failure.
+    pub async fn run_all(&self, deadline: Duration, commands: &[&[&str]]) -> Result<String, Failure> {
+        let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
+        if succeeded && errors.trim().is_empty() {
+            Ok(answers.concat())
+        } else {
+            Err(diagnosis::of(self, commands, failure(&errors)).await)
+        }
+    }
+
+    /// Runs a command that waits for the agent of a guest, for `seconds` at most. libvirt's default is to wait for ever,
+    /// with one of its few workers. The limit is the VM's, so commands take turns, and other programs get the default back.
+    pub(in crate::libvirt) async fn to_guest(
+        &self,
+        vm: VmId,
+        seconds: u32,
+        command: &[&str],
+    ) -> Result<String, Failure> {
+        match self.to_guest_undiagnosed(vm, seconds, command).await? {
+            (_, Some(failure)) => Err(diagnosis::of(self, &[command], failure).await),
+            (printed, None) => Ok(printed),
+        }
+    }
+
+    /// The same, without finding out what kind of failure there was.
+    pub(in crate::libvirt) async fn to_guest_undiagnosed(
+        &self,
+        vm: VmId,
+        seconds: u32,
+        command: &[&str],
+    ) -> Result<(String, Option<Failure>), Failure> {
+        let turn = {
+            let mut guests = self.guests.lock();
+            guests.retain(|_, turn| turn.strong_count() > 0);
+            let turn = guests.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+            guests.insert(vm, Arc::downgrade(&turn));
+            turn
+        };
+        let _turn = turn.lock().await;
+        let (id, seconds) = (vm.to_string(), seconds.to_string());
+        let limit = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
+        let (answers, failure) = self.each_undiagnosed(CHANGE, &[&limit(&seconds), command, &limit("-2")]).await?;
+        Ok((answers.concat(), failure))
+    }
+
+    /// What each of several commands printed, and what went wrong with any of them: all of them run, whatever fails.
+    pub async fn each(
+        &self,
+        deadline: Duration,
+        commands: &[&[&str]],
+    ) -> Result<(Vec<String>, Option<Failure>), Failure> {
+        match self.each_undiagnosed(deadline, commands).await? {
+            (answers, Some(failure)) => Ok((answers, Some(diagnosis::of(self, commands, failure).await))),
+            good => Ok(good),
+        }
+    }
+
+    /// As [`Virsh::each`], without finding out what kind of failure there was.
+    pub(in crate::libvirt) async fn each_undiagnosed(
+        &self,
+        deadline: Duration,
+        commands: &[&[&str]],
+    ) -> Result<(Vec<String>, Option<Failure>), Failure> {
+        let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
+        if answers.len() != commands.len() {
+            // It ended before it ran them.
+            return Err(failure(&errors));
+        }
+        let good = succeeded && errors.trim().is_empty();
+        Ok((answers, (!good).then(|| failure(&errors))))
+    }
+
+    /// The command for a `virsh` that goes on by itself, such as `event`.
+    pub fn command(&self) -> Command {
+        self.prepared(Command::new(&self.program))
+    }
+
+    /// The command that prints each event as it comes. `virsh` 8.0 would hold them back until its buffer is full.
+    pub(in crate::libvirt) fn events(&self) -> Command {
+        let mut unbuffered = Command::new("stdbuf");
+        unbuffered.arg("-oL").arg(&self.program);
+        let mut command = self.prepared(unbuffered);
+        command.args(["event", "--all", "--loop"]);
+        command
+    }
+
+    fn prepared(&self, mut command: Command) -> Command {
+        // What it prints is read, so it must be English.
+        command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).kill_on_drop(true);
+        let held = self.held.as_ref().and_then(|file| file.try_clone().ok());
+        command.stdin(held.map_or_else(Stdio::null, Stdio::from));
+        command
+    }
+
+    async fn call(&self, deadline: Duration, commands: &[&[&str]]) -> Result<Output, Failure> {
+        let call = async {
+            if let Some(shells) = &self.shells
+                && let Some(output) = shells.call((&self.program, &self.uri), self.held.as_deref(), commands).await
+            {
+                return Ok(output);
+            }
+            self.call_once(commands).await
+        };
+        timeout(deadline, call).await.unwrap_or_else(|_| {
+            let said = format!("libvirt gave no answer within {} s", deadline.as_secs());
+            Err(Failure { trouble: Trouble::Silent, said })
+        })
+    }
+
+    /// Runs `commands` in a process of their own.
+    async fn call_once(&self, commands: &[&[&str]]) -> Result<Output, Failure> {
+        let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
+        let mut command = self.command();
+        match commands {
+            [only] => command.args(*only),
+            _ => command.arg(script.join(&format!("; echo {}; ", quoted(SEPARATOR)))),
+        };
+        let output = command.output().await.map_err(|error| {
+            let said = format!("{} cannot be run: {error}", self.program.to_string_lossy());
+            Failure { trouble: Trouble::Missing, said }
+        })?;
+        Ok(Output {
+            answers: String::from_utf8_lossy(&output.stdout).split(SEPARATOR).map(str::to_owned).collect(),
+            errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+            succeeded: output.status.success(),
+        })
+    }
+}
+
+fn failure(errors: &str) -> Failure {
+    let lines =
+        errors.lines().map(|line| line.trim().trim_start_matches("error:").trim()).filter(|line| !line.is_empty());
+    let said = lines.collect::<Vec<&str>>().join(": ");
+    let said = if said.is_empty() { "virsh failed and did not say why".to_owned() } else { said };
+    Failure { trouble: Trouble::of(&said), said }
+}
+
+/// One command of several.
+pub(in crate::libvirt) fn line(words: &[&str]) -> String {
+    words.iter().map(|word| quoted(word)).collect::<Vec<String>>().join(" ")
+}
+
+/// `word` as `virsh` reads it back in a line of several commands.
+fn quoted(word: &str) -> String {
+    format!("\"{}\"", word.replace('\\', "\\\\").replace('"', "\\\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_virsh_says_itself_decides_what_is_done() {
+        for (said, trouble) in [
+            ("error: Requested operation is not valid: domain is not running", Trouble::Other),
+            ("error: failed to connect to the hypervisor\nerror: Failed to connect socket", Trouble::NoDaemon),
+            (
+                "error: failed to connect to the hypervisor\nerror: Failed to connect socket to \
+                 '/var/run/libvirt/libvirt-sock': Permission denied",
+                Trouble::Denied,
+            ),
+            ("", Trouble::Other),
+        ] {
+            assert_eq!(failure(said).trouble, trouble, "{said}");
+        }
+        assert_eq!(failure("error: one\n\nerror: two\n").said, "one: two");
+    }
+
+    #[test]
+    fn a_word_is_one_word_whatever_is_in_it() {
+        assert_eq!(quoted("a \"b\"; c\\d 'e'"), r#""a \"b\"; c\\d 'e'""#);
+    }
+
+    #[tokio::test]
+    async fn a_missing_virsh_is_named_with_its_package() {
+        let virsh = Virsh { program: "/nowhere/virsh".into(), ..Virsh::new(URI).with_shells() };
+        let failure = virsh.run(ASK, &["list"]).await.unwrap_err();
+        assert_eq!(failure.trouble, Trouble::Missing);
+        let refusal = Refusal::from(failure);
+        assert!(refusal.code == "virsh_missing" && refusal.remedy.unwrap().contains("libvirt-clients"));
+    }
+}

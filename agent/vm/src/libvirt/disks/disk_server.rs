@@ -1,0 +1,237 @@
+//! A paused domain with one disk of a VM that is off, whose QEMU serves that disk. So no secret leaves libvirt.
+//!
+//! One that only reads gives way to a start of the VM: the hook writes into its mark, and waits until that is gone.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::indirect::network_name;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::image;
+use crate::aside::blocking;
+use crate::instant::View;
+use crate::libvirt::daemon::guard::{self, Armed};
+use crate::libvirt::daemon::monitor;
+use crate::libvirt::daemon::virsh::{ASK, CHANGE};
+use crate::libvirt::domain::Domain;
+use crate::libvirt::host::Host;
+use crate::libvirt::machine::Description;
+use crate::libvirt::reading::sockets::socket;
+use crate::libvirt::replicas::definition::tree::Element;
+use crate::libvirt::replicas::hook::{OPENS, STARTS, helper_id, reader_mark, write};
+use crate::retired::REPLICAS;
+use crate::site::Opening;
+
+/// How often a helper that reads looks whether its VM is about to start.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A helper. Dropping it ends it soon.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Helper {
+    /// Where the disk is served.
+    pub view: View,
+    id: VmId,
+    stop: oneshot::Sender<()>,
+    life: JoinHandle<()>,
+}
+
+impl Helper {
+    /// Serves the disk `target` of the VM with this `definition`.
+    pub(in crate::libvirt) async fn start(
+        host: &Arc<Host>,
+        definition: &str,
+        target: &str,
+        writes: bool,
+    ) -> Result<Self, Refusal> {
+        let (vm, number) = (host.domain(definition).await?, host.numbers.next()?);
+        let missing = || Refusal::not_found("disk", target);
+        let path = image::path(vm.disks.iter().find(|disk| disk.target == target).ok_or_else(missing)?)?;
+        let id = helper_id(number);
+        let is_remote = network_name(&path).is_some();
+        let xml = described(&Element::domain(definition)?, target, (id, number), writes, is_remote);
+        let file = host.xml_file(xml.ok_or_else(missing)?.to_string()).await?;
+        let mark = (!writes).then(|| reader_mark(&host.private.join(REPLICAS), vm.id, number));
+        host.guard.arm(&Armed::Helper(id))?;
+        let (stop, stopped) = oneshot::channel();
+        let begun = async {
+            if let Some(mark) = mark.clone() {
+                blocking(move || write(&mark, "", 0o644)).await?;
+                // After the mark: a start that begins later finds it.
+                if host.virsh.run(ASK, &["domid", &vm.id.to_string()]).await?.trim() != "-" {
+                    return Err(busy());
+                }
+            }
+            let created = host.guard.awaited(&host.virsh).run(CHANGE, &["create", &file.path(), "--paused"]).await;
+            let signed = mark.as_ref().map(|mark| fs::read_to_string(mark).unwrap_or_else(|_| STARTS.to_owned()));
+            match (created, signed) {
+                (Err(failure), _) if !failure.said.contains("its VM is being started") => return Err(failure.into()),
+                (_, Some(signed)) if signed.contains(STARTS) => return Err(busy()),
+                // The lock of a file would keep its VM from starting.
+                (_, Some(signed)) if !is_remote && !signed.contains(OPENS) => {
+                    return Err(Refusal::new(Class::Failed, "libvirt", "libvirt does not heed Landfall's hook yet"));
+                }
+                _ => {}
+            }
+            serve(host, id, number, target, writes).await
+        };
+        let begun = begun.await;
+        let life = tokio::spawn(live(host.clone(), id, mark, stopped));
+        match begun {
+            Ok((view, bytes)) => {
+                host.sizes.record(&path, bytes);
+                Ok(Self { view, id, stop, life })
+            }
+            Err(why) => {
+                let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
+                let code = if why.code == "vm_busy" { "vm_busy" } else { "image_unusable" };
+                Err(Refusal::new(Class::Failed, code, message)
+                    .field(&format!("disk.{target}"))
+                    .remedy("check that its storage answers, and that `virsh secret-list` has its secret on this node"))
+            }
+        }
+    }
+
+    /// Ends it, and waits for that.
+    pub(in crate::libvirt) async fn end(self) {
+        drop(self.stop);
+        _ = tokio::time::timeout(CHANGE, self.life).await;
+    }
+}
+
+fn busy() -> Refusal {
+    Refusal::new(Class::Failed, "vm_busy", "its VM has just been started")
+}
+
+/// Waits until the helper `id` is not wanted or is in the way, and ends it.
+async fn live(host: Arc<Host>, id: VmId, mark: Option<PathBuf>, stopped: oneshot::Receiver<()>) {
+    let in_the_way = async {
+        let Some(mark) = &mark else { return std::future::pending().await };
+        while fs::read_to_string(mark).is_ok_and(|signed| !signed.contains(STARTS)) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        _ = stopped => {}
+        () = in_the_way => {}
+    }
+    guard::end(&host.virsh, &Armed::Helper(id)).await;
+    host.guard.disarm(&Armed::Helper(id));
+    mark.into_iter().for_each(|mark| drop(fs::remove_file(mark)));
+}
+
+async fn serve(host: &Host, id: VmId, number: u64, target: &str, writes: bool) -> Result<(View, u64), Refusal> {
+    let running = Domain::parse(&host.virsh.run(ASK, &["dumpxml", &id.to_string()]).await?)?;
+    let (_, path) = socket(host, &running, number)?;
+    let blocks = monitor::run(&host.virsh, id, "query-block", json!({})).await?;
+    let disk = &blocks[0]["inserted"];
+    let address = json!({ "addr": { "type": "unix", "data": { "path": path } } });
+    monitor::run(&host.virsh, id, "nbd-server-start", address).await?;
+    let export =
+        json!({ "type": "nbd", "id": "disk", "name": target, "node-name": disk["node-name"], "writable": writes });
+    monitor::run(&host.virsh, id, "block-export-add", export).await?;
+    let bytes = disk["image"]["virtual-size"].as_u64().unwrap_or_default();
+    Ok((View::new(target.parse()?, path, target.to_owned()), bytes))
+}
+
+/// The helper for the disk `target` of `vm`.
+fn described(vm: &Element, target: &str, (id, number): (VmId, u64), writes: bool, is_remote: bool) -> Option<Element> {
+    let own = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
+    let format = own.of_child("driver", "type").unwrap_or("raw");
+    let mut driver = Element::new("driver").with("name", "qemu").with("type", format);
+    own.of_child("driver", "discard").into_iter().for_each(|discard| driver.set("discard", discard));
+    if is_remote {
+        // What is read back must come from the storage.
+        driver.set("cache", "none");
+    }
+    let mut disk = Element::new("disk").with("type", own.get("type")?).with("device", "disk").with_child(driver);
+    let is_place = |part: &&Element| ["source", "backingStore", "auth", "encryption"].contains(&part.name.as_str());
+    disk.children.extend(own.children.iter().filter(is_place).cloned());
+    disk.children.push(Element::new("target").with("dev", "vda").with("bus", "virtio"));
+    disk.children.extend((!writes).then(|| Element::new("readonly")));
+    let devices = Element::new("devices")
+        .with_child(disk)
+        .with_child(Element::new("controller").with("type", "usb").with("model", "none"))
+        .with_child(Element::new("memballoon").with("model", "none"));
+    // As root, which reads all other images too: libvirt would not give a file that is only read back to its owner.
+    let root = Element::new("seclabel").with("type", "static").with("model", "dac").with("relabel", "no");
+    // Otherwise the disk's device, which never runs, allows the server no write.
+    let sharing = ["-global", "virtio-blk-device.share-rw=on"].map(|word| Element::new("arg").with("value", word));
+    let mut words = Element::new("commandline").with("xmlns", "http://libvirt.org/schemas/domain/qemu/1.0");
+    words.children.extend(sharing);
+    let mut helper = Element::new("domain").with("type", vm.get("type")?);
+    helper.children = vec![
+        Element::new("name").with_text(&format!("landfall-helper-{number}")),
+        Element::new("uuid").with_text(&id.to_string()),
+        Element::new("memory").with("unit", "MiB").with_text("16"),
+        Element::new("os").with_child(vm.child("os")?.child("type")?.clone()),
+        devices,
+        root.with_child(Element::new("label").with_text("+0:+0")),
+        words,
+    ];
+    Some(helper)
+}
+
+/// The helpers that the agent has asked for.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Opened(Mutex<BTreeMap<(VmId, PathBuf, bool), Helper>>);
+
+impl Opened {
+    /// As [`VmService::open_image`](crate::VmService::open_image).
+    pub(in crate::libvirt) async fn open(
+        &self,
+        host: &Arc<Host>,
+        vm: VmId,
+        opening: &Opening,
+    ) -> Result<View, Refusal> {
+        let key = (vm, opening.image.path.clone(), opening.retired.is_some() || opening.in_place);
+        let known = self.0.lock().get(&key).map(|helper| (helper.id, helper.view.clone()));
+        if let Some((id, view)) = known
+            && host.virsh.run(ASK, &["domid", &id.to_string()]).await.is_ok()
+        {
+            return Ok(view);
+        }
+        let definition = match opening.retired.clone() {
+            Some(retired) => retired,
+            None => host.virsh.run(ASK, &Description::question(&vm.to_string())).await?,
+        };
+        let (target, disks) = (opening.image.target.as_str(), host.domain(&definition).await?.disks);
+        if !disks.iter().any(|disk| disk.target == target && image::path(disk).is_ok_and(|path| path == key.1)) {
+            return Err(Refusal::not_found("disk", &key.1.to_string_lossy()));
+        }
+        // In a task of its own: a caller that gives up must not leave it half begun.
+        let (host, target, writes) = (host.clone(), target.to_owned(), key.2);
+        let started = tokio::spawn(async move { Helper::start(&host, &definition, &target, writes).await });
+        let helper = started.await.map_err(|error| Refusal::new(Class::Failed, "internal", error.to_string()))??;
+        let view = helper.view.clone();
+        self.0.lock().insert(key, helper);
+        Ok(view)
+    }
+
+    /// Ends those of `vm`, or all.
+    pub(in crate::libvirt) async fn close(&self, vm: Option<VmId>) {
+        let ended: Vec<Helper> = {
+            let mut all = self.0.lock();
+            let (ended, left): (BTreeMap<_, _>, _) =
+                std::mem::take(&mut *all).into_iter().partition(|((of, ..), _)| vm.is_none_or(|vm| vm == *of));
+            *all = left;
+            ended.into_values().collect()
+        };
+        futures_util::future::join_all(ended.into_iter().map(Helper::end)).await;
+    }
+
+    /// The VMs that have any.
+    pub(in crate::libvirt) fn vms(&self) -> Vec<VmId> {
+        self.0.lock().keys().map(|(vm, ..)| *vm).collect()
+    }
+}

@@ -1,0 +1,386 @@
+//! What the image of a disk is: how large the disk is, whether QEMU can record in it what is written, and what keeps it
+//! from being replicated. Nothing but headers is read.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::indirect::{self, is_encrypted};
+use landfall_replica::image::qcow2::{self, MAGIC};
+
+use super::layers::{self, Layer};
+use crate::faults::ENCRYPTION;
+use crate::libvirt::domain::{Disk, Domain, Source};
+use crate::service::{Image, ImageFormat};
+
+/// How much of disks that cannot be tracked is read anew for each recovery point. Other jobs of the VM, migrations
+/// included, wait for that: half a minute at 300 MiB/s.
+pub(super) const UNTRACKED_MAX: u64 = 8 << 30;
+
+/// The unit in which a guest addresses a disk.
+const SECTOR: u64 = 512;
+/// The part of a qcow2 header that both versions have.
+const HEADER: usize = 72;
+
+/// A disk's image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) struct DiskImage {
+    /// Where it is, and how large the disk.
+    pub image: Image,
+    /// Whether its VM only reads it: then it is read as a file, for nobody writes it.
+    pub read_only: bool,
+    /// Whether QEMU can record in it what is written.
+    pub tracked: bool,
+    /// Whether QEMU is to record that in its memory instead.
+    pub in_memory: bool,
+    /// [`Disk::index`].
+    pub index: Option<u32>,
+    /// How many snapshots are within it.
+    pub snapshots: u64,
+    /// The image and its backing files.
+    pub layers: Vec<Layer>,
+    /// When it was last written, in nanoseconds since 1970; `None` for a device, which does not tell.
+    pub modified: Option<u128>,
+}
+
+impl DiskImage {
+    /// The same on a host whose VMs' monitors may be used, or not.
+    pub(in crate::libvirt) fn with_monitor(self, is_allowed: bool) -> Self {
+        Self { in_memory: is_allowed && !self.tracked && !self.read_only, ..self }
+    }
+
+    /// Whether it is read whole for each point.
+    pub(in crate::libvirt) fn is_untracked(&self) -> bool {
+        !self.tracked && !self.in_memory && !self.read_only
+    }
+
+    /// Whether its files are still those that were found. Blocks.
+    pub(in crate::libvirt) fn has_same_layers(&self) -> bool {
+        let now = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
+        now.iter().map(|layer| &layer.id).eq(self.layers.iter().map(|layer| &layer.id))
+    }
+}
+
+/// Refuses a disk that no instant covers, wherever it lies.
+fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
+    let refused = |code, why: String| refusal(disk, code, &why);
+    if disk.is_lun {
+        return Err(refused("disk_is_lun", "passes SCSI commands on to a device, which no snapshot covers".to_owned())
+            .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
+    }
+    if disk.shareable {
+        return Err(refused("disk_shared", "is shared with other VMs".to_owned()).remedy(exclude(disk)));
+    }
+    if disk.transient {
+        return Err(refused("disk_transient", "forgets what was written when the VM stops".to_owned())
+            .remedy(format!("remove <transient/> from it, or {}", exclude(disk))));
+    }
+    Ok(())
+}
+
+/// Refuses an indirect disk that cannot be read, before anything is started for it.
+pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
+    refuse_kind(disk)?;
+    let (why, remedy) = match (disk.read_only, uses_monitor) {
+        (true, _) => ("is read-only, and only QEMU can open it", exclude(disk)),
+        (_, false) => (
+            "can be read only through QEMU's monitor",
+            format!(
+                "remove `qemu_monitor = false` from this node's file and restart its VM service, or {}",
+                exclude(disk)
+            ),
+        ),
+        _ => return Ok(()),
+    };
+    Err(refusal(disk, Code::NotSupported.word(), why).remedy(remedy))
+}
+
+/// A disk of `bytes` that only QEMU can open. Whatever its format, it is served as plain bytes.
+pub(in crate::libvirt) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
+    let image = Image { target: disk.target.parse()?, path: path(disk)?, format: ImageFormat::Raw, bytes };
+    Ok(DiskImage {
+        read_only: false,
+        tracked: false,
+        in_memory: true,
+        index: disk.index,
+        snapshots: 0,
+        layers: layers::chain(&image.path, false),
+        modified: None,
+        image,
+    })
+}
+
+/// Looks at the image of `disk`, which lies at `path`. Blocks.
+pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
+    let refused = |code, why: String| refusal(disk, code, &why);
+    let target = disk.target.parse()?;
+    refuse_kind(disk)?;
+    let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
+        Some(format) => format,
+        None => {
+            return Err(refused("disk_format", format!("has the format {}", quoted(&disk.format)))
+                .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
+        }
+    };
+    let unusable = |error: io::Error| {
+        let remedy = match error.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "let root read and write the image. On NFS, export it to this host with no_root_squash: libvirt reaches \
+                 images as QEMU's user, Landfall as root"
+            }
+            _ => "make the image available on this node, or correct its path with `virsh edit VM`",
+        };
+        refused("image_unusable", format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
+    };
+    let mut file = File::open(path).map_err(unusable)?;
+    let (bytes, snapshots, encrypted) = match format {
+        ImageFormat::Qcow2 => {
+            let mut header = [0; HEADER];
+            file.read_exact(&mut header).map_err(unusable)?;
+            if header[..4] != MAGIC {
+                return Err(unusable(io::Error::other("it is no qcow2 image, though the VM's XML says so")));
+            }
+            let word = |at: usize| header[at..at + 4].iter().fold(0, |word: u64, byte| (word << 8) | u64::from(*byte));
+            if word(4) < 3 {
+                let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell(path));
+                return Err(refused(
+                    "image_too_old",
+                    "has a qcow2 image of version 2, which keeps no bitmaps".to_owned(),
+                )
+                .remedy(format!("stop the VM and run `{command}`")));
+            }
+            ((word(24) << 32) | word(28), word(60), word(32) != 0)
+        }
+        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, false),
+    };
+    if encrypted {
+        return Err(refused(
+            "disk_encrypted",
+            "is encrypted, and the VM's definition names no secret for it".to_owned(),
+        )
+        .remedy(format!("add its <encryption> with `virsh edit VM`, or {}", exclude(disk))));
+    }
+    let image = Image { target, path: path.to_owned(), format, bytes };
+    let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());
+    Ok(DiskImage {
+        image,
+        read_only: disk.read_only,
+        tracked: format == ImageFormat::Qcow2 && !disk.read_only,
+        in_memory: false,
+        index: disk.index,
+        snapshots,
+        layers: layers::chain(path, format == ImageFormat::Qcow2),
+        modified: modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_nanos()),
+    })
+}
+
+/// Where the image of `disk` is. A volume's path is asked for before.
+pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
+    let within = |below: PathBuf| Ok(if disk.encrypted { indirect::encrypted(&below) } else { below });
+    match &disk.source {
+        Source::File(path) | Source::Block(path) => within(path.clone()),
+        Source::Network { protocol, name } => within(indirect::of_network(protocol, name)),
+        Source::Volume { pool, volume } => {
+            let why = format!("is the volume {} of the pool {}, which is not there", quoted(volume), quoted(pool));
+            Err(refusal(disk, "image_unusable", &why).remedy("start its pool: `virsh pool-start POOL`"))
+        }
+        Source::Elsewhere(kind) => {
+            let why = format!("lies on storage of the kind {}", quoted(kind));
+            let remedy = format!("move it to a file or block device, or {}", exclude(disk));
+            Err(refusal(disk, Code::NotSupported.word(), &why).remedy(remedy))
+        }
+    }
+}
+
+/// What keeps `domain` from being replicated, given what was found of its disks.
+pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Option<Refusal> {
+    let mut faults: Vec<Refusal> = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
+    // The first one gives the code, and this one is waited for.
+    faults.sort_by_key(|fault| Code::of(fault) != Some(Code::NotMeasured));
+    if domain.nvdimm {
+        let why = "the VM has an NVDIMM, whose content is on no disk";
+        let remedy = "use a disk instead, and remove <memory model='nvdimm'> with `virsh edit VM`";
+        faults.push(Refusal::new(Class::Refused, "nvdimm", why).field("memory").remedy(remedy));
+    }
+    faults.extend(found.iter().flatten().filter(|found| is_encrypted(&found.image.path)).map(plain_replica));
+    let mut scanned: Vec<&DiskImage> = found.iter().flatten().filter(|found| found.is_untracked()).collect();
+    // The largest are refused, as many as it takes: without them the others are few enough.
+    scanned.sort_by_key(|found| found.image.bytes);
+    let mut bytes = 0;
+    for found in scanned {
+        bytes += found.image.bytes;
+        if bytes > UNTRACKED_MAX {
+            let mut refusal = untracked(domain, &found.image);
+            refusal.remedy.get_or_insert_default().push_str("; or accept that: `landfall vm enable ... --untracked`");
+            faults.push(refusal);
+        }
+    }
+    if domain.disks.is_empty() {
+        faults.push(Refusal::new(Class::Refused, "no_disk", "the VM has no disk").field("disk").remedy("add one"));
+    }
+    let mut faults = faults.into_iter();
+    let first = faults.next()?;
+    // One refusal with everything, so that nobody mends one disk only to read of the next.
+    Some(faults.fold(first, |all, next| Refusal {
+        message: format!("{}; {}", all.message, next.message),
+        field: Some([all.field, next.field].into_iter().flatten().collect::<Vec<String>>().join(", ")),
+        remedy: Some([all.remedy, next.remedy].into_iter().flatten().collect::<Vec<String>>().join("; ")),
+        ..all
+    }))
+}
+
+fn plain_replica(found: &DiskImage) -> Refusal {
+    let target = &found.image.target;
+    let message =
+        format!("disk '{target}' is encrypted by QEMU, but its replica, spool and scratch files would not be");
+    Refusal::new(Class::Refused, "disk_encrypted", message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(format!(
+        "accept that: `landfall vm enable ... --decrypted`, or exclude it: `landfall vm enable ... --exclude {target}`"
+    ))
+}
+
+/// A disk in which QEMU cannot record what is written, and how to change that.
+pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
+    let (target, path) = (&image.target, &image.path);
+    let size = if image.bytes < 1 << 30 {
+        format!("{} MiB", image.bytes.div_ceil(1 << 20))
+    } else {
+        format!("{} GiB", image.bytes.div_ceil(1 << 30))
+    };
+    let why = format!("disk '{target}' has a raw image: each recovery point reads all of its {size}");
+    let is_device = path.starts_with("/dev");
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let remedy = if is_device {
+        let small = format!("/var/lib/libvirt/images/{name}.qcow2");
+        let (small, none) = (shell(Path::new(&small)), shell(Path::new(&format!("{small}.none"))));
+        let (bytes, device) = (image.bytes, shell(path));
+        format!(
+            "with libvirt 10.10 or newer, stop the VM and put a small qcow2 file in front of the device, which is left \
+             as it is: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && qemu-img amend \
+             -f qcow2 -o data_file={device} {small} && rm {none}`; then let disk {target} use {small} with type='qcow2' \
+             (`virsh edit {id}`)",
+            id = domain.id
+        )
+    } else {
+        let copy = shell(&path.with_extension("qcow2"));
+        format!(
+            "copy it to a qcow2 image while the VM runs: `virsh blockcopy {} {target} --dest {copy} --format qcow2 \
+             --transient-job --wait --pivot`",
+            domain.id
+        )
+    };
+    let remedy = format!("remove `qemu_monitor = false` from this node's file and restart its VM service; or {remedy}");
+    Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
+}
+
+fn refusal(disk: &Disk, code: &str, why: &str) -> Refusal {
+    let target = &disk.target;
+    Refusal::new(Class::Refused, code, format!("disk {} {why}", quoted(target))).field(&format!("disk.{target}"))
+}
+
+fn exclude(disk: &Disk) -> String {
+    format!("exclude it: `landfall vm enable ... --exclude {}`", disk.target)
+}
+
+/// `path` as one word of a shell.
+fn shell(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@".contains(&byte));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::libvirt::domain::tests::{EXAMPLE, parse};
+    use crate::service::fault_without;
+
+    /// A qcow2 header of `version`, of a disk of 1 GiB with three snapshots.
+    fn header(version: u8, encryption: u8) -> Vec<u8> {
+        let mut header = vec![0; HEADER];
+        header[..4].copy_from_slice(&MAGIC);
+        (header[7], header[28], header[35], header[63]) = (version, 0x40, encryption, 3);
+        header
+    }
+
+    fn disk(change: impl FnOnce(&mut Disk)) -> Disk {
+        let mut disk = parse(EXAMPLE).disks.remove(0);
+        change(&mut disk);
+        disk
+    }
+
+    #[test]
+    fn each_disk_that_cannot_be_protected_is_named_with_its_remedy() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a'b.qcow2");
+        std::fs::write(&path, header(3, 0)).unwrap();
+        let good = inspect(&disk(|_| {}), &path).unwrap();
+        assert_eq!((good.image.bytes, good.snapshots, good.tracked), (1 << 30, 3, true));
+        let old = folder.path().join("old.qcow2");
+        std::fs::write(&old, header(2, 0)).unwrap();
+        let luks = folder.path().join("luks.qcow2");
+        std::fs::write(&luks, header(3, 2)).unwrap();
+        for (disk, path, code, remedy) in [
+            (disk(|disk| disk.shareable = true), &path, "disk_shared", "--exclude vda"),
+            (disk(|disk| disk.is_lun = true), &path, "disk_is_lun", "device='disk'"),
+            (disk(|disk| disk.transient = true), &path, "disk_transient", "<transient/>"),
+            (disk(|disk| disk.format = "vmdk".to_owned()), &path, "disk_format", "qemu-img convert -f vmdk"),
+            (disk(|_| {}), &old, "image_too_old", "qemu-img amend -f qcow2 -o compat=1.1"),
+            (disk(|_| {}), &luks, "disk_encrypted", "--exclude vda"),
+            (disk(|_| {}), &folder.path().join("none"), "image_unusable", "virsh edit"),
+        ] {
+            let refusal = inspect(&disk, path).unwrap_err();
+            assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), (code, Some("disk.vda")), "{refusal}");
+            assert!(refusal.message.contains("'vda'") && refusal.remedy.unwrap().contains(remedy), "{code}");
+        }
+    }
+
+    #[test]
+    fn raw_disks_are_read_whole_only_while_they_are_small() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk.raw");
+        let raw = disk(|disk| disk.format = "raw".to_owned());
+        let of = |bytes: u64| {
+            File::create(&path).unwrap().set_len(bytes).unwrap();
+            let found = inspect(&raw, &path).unwrap();
+            assert_eq!((found.image.bytes, found.tracked), (bytes.next_multiple_of(512), false));
+            fault(&parse(EXAMPLE), &[Ok(found)])
+        };
+        assert_eq!(of(UNTRACKED_MAX - 100), None);
+        let refusal = of(UNTRACKED_MAX + 1).unwrap();
+        assert_eq!(refusal.code, "untracked_disk");
+        assert!(refusal.remedy.unwrap().contains("virsh blockcopy 6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001 vda --dest"));
+    }
+
+    #[test]
+    fn an_encrypted_disk_needs_consent_unless_it_is_excluded_or_replicated_already() {
+        let found = ["vda", "vdb"]
+            .map(|target| indirect(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40));
+        let (domain, vdb) = (parse(EXAMPLE), ["vdb".parse().unwrap()]);
+        let refusal = fault(&domain, &found);
+        let disks = vec![landfall_proto::model::DiskSpec { target: "vda".parse().unwrap(), bytes: 1 }];
+        let (name, launch) = (domain.vm_name().unwrap(), Default::default());
+        let sent = landfall_proto::model::VmSpec { id: domain.id, name, disks, adapters: Vec::new(), launch };
+        assert!(fault_without(refusal.clone(), &vdb).unwrap().remedy.unwrap().contains("--decrypted"));
+        assert_eq!(crate::faults::fault_of_sent(refusal.clone(), &[], &sent), refusal, "vdb was added later");
+        assert_eq!(crate::faults::fault_of_sent(refusal, &vdb, &sent), None);
+    }
+
+    #[test]
+    fn several_faults_are_one_refusal_that_names_each_disk() {
+        let faults = ["vda", "vdb"].map(|target| {
+            let disk = disk(|disk| (disk.target, disk.shareable) = (target.to_owned(), true));
+            inspect(&disk, Path::new("/none"))
+        });
+        let refusal = fault(&parse(EXAMPLE), &faults).unwrap();
+        assert_eq!(refusal.field.as_deref(), Some("disk.vda, disk.vdb"));
+        let excluded = ["vda", "vdb"].map(|target| target.parse().unwrap());
+        assert_eq!(fault_without(Some(refusal.clone()), &excluded), None);
+        assert_eq!(fault_without(Some(refusal.clone()), &excluded[..1]).as_ref(), Some(&refusal));
+        assert_eq!(fault_without(None, &excluded), None);
+        assert!(refusal.message.contains("'vda'") && refusal.message.contains("'vdb'"), "{refusal}");
+        assert_eq!(shell(Path::new("/a'b c")), r"'/a'\''b c'");
+    }
+}

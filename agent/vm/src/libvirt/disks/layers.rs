@@ -1,0 +1,133 @@
+//! The files of a disk: its image and the backing files below it, with the bitmaps of Landfall's that are stored in each.
+//!
+//! QEMU stores bitmaps when it stops writing an image. So the list is exact for every layer but the top one of a running
+//! VM, which shows those of earlier runs. The format is that of QEMU's `docs/interop/qcow2.rst`. Everything here blocks.
+
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use landfall_replica::image::qcow2::{CHAIN_MAX, MAGIC};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+
+use crate::libvirt::tracking::marks::OURS;
+
+/// The header extensions that name the backing file's format, and the directory of bitmaps.
+const BACKING_FORMAT: u64 = 0xe279_2aca;
+const BITMAPS: u64 = 0x2385_2875;
+/// What is read of a header with its extensions and its backing name: QEMU writes some hundred bytes and a path.
+const HEADER_MAX: usize = 8 << 10;
+/// What is read of a directory of bitmaps: some thousand entries. A bitmap behind them counts as missing.
+const DIRECTORY_MAX: u64 = 256 << 10;
+/// The flags of a bitmap that records writes and was saved by the last program that wrote the image.
+const RECORDING: u64 = 0b10;
+/// The byte that QEMU locks while it may write a file (`block/file-posix.c`).
+const WRITE_LOCK: i64 = 101;
+
+/// One file of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Layer {
+    /// Where it is.
+    pub path: PathBuf,
+    /// Tells it from other files, also from a later one at its path. It is the same at each node of a shared storage.
+    pub id: String,
+    /// The size of the disk in it; 0 unless it is a qcow2 image.
+    pub bytes: u64,
+    /// Landfall's bitmaps in it, and whether each is complete.
+    pub bitmaps: Vec<(String, bool)>,
+}
+
+impl Layer {
+    /// `None` if it has no bitmap `name`; otherwise whether that is complete.
+    pub(in crate::libvirt) fn bitmap(&self, name: &str) -> Option<bool> {
+        self.bitmaps.iter().find(|(found, _)| found == name).map(|(_, complete)| *complete)
+    }
+}
+
+/// The image at `path` and what is below it, top first. A file that cannot be read ends the chain, and has no bitmaps.
+pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
+    let (mut layers, mut next) = (Vec::new(), Some((path.to_owned(), is_qcow2)));
+    while let Some((path, is_qcow2)) = next.take().filter(|_| layers.len() < CHAIN_MAX) {
+        let mut layer = Layer { id: identity(&path), path, ..Layer::default() };
+        next = is_qcow2.then(|| read(&mut layer)).flatten();
+        layers.push(layer);
+    }
+    layers
+}
+
+/// Whether a QEMU may write the image. One whose VM was restored or migrated while paused may not until it is resumed.
+pub(in crate::libvirt) fn has_writer(path: &Path) -> bool {
+    let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let mut lock = libc::flock { l_type, l_whence, l_start: WRITE_LOCK, l_len: 1, l_pid: 0 };
+    let asked = File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());
+    !asked || i32::from(lock.l_type) != libc::F_UNLCK
+}
+
+fn identity(path: &Path) -> String {
+    let mut hasher = blake3::Hasher::new();
+    match fs::metadata(path) {
+        Ok(file) if file.is_file() => {
+            // A file system gives the number of a removed file to the next one.
+            let born = file.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+            hasher.update(&file.ino().to_le_bytes()).update(&born.as_nanos().to_le_bytes());
+            hasher.update(fs::canonicalize(path).unwrap_or_default().as_os_str().as_bytes())
+        }
+        // A device has another number at each node.
+        _ => hasher.update(path.as_os_str().as_bytes()),
+    };
+    hasher.finalize().to_hex()[..16].to_owned()
+}
+
+/// Fills in what the header of a qcow2 image says. Gives its backing file, and whether that is stated to be qcow2.
+fn read(layer: &mut Layer) -> Option<(PathBuf, bool)> {
+    let file = File::open(&layer.path).ok()?;
+    let header = bytes_at(&file, 0, HEADER_MAX).filter(|header| header.starts_with(&MAGIC))?;
+    layer.bytes = number(&header, 24, 8)?;
+    let is_v3 = number(&header, 4, 4)? >= 3;
+    let start = if is_v3 { number(&header, 100, 4)? as usize } else { 72 };
+    // A program that knows no bitmaps clears this bit when it writes the image.
+    if is_v3 && number(&header, 88, 8)? & 1 == 1 {
+        layer.bitmaps = extension(&header, start, BITMAPS).and_then(|place| bitmaps(&file, place)).unwrap_or_default();
+    }
+    let at = number(&header, 8, 8).filter(|at| *at > 0)? as usize;
+    let name = header.get(at..)?.get(..number(&header, 16, 4)? as usize)?;
+    let below = layer.path.parent()?.join(std::ffi::OsStr::from_bytes(name));
+    Some((below, extension(&header, start, BACKING_FORMAT) == Some(b"qcow2")))
+}
+
+fn extension(header: &[u8], mut at: usize, wanted: u64) -> Option<&[u8]> {
+    loop {
+        let (kind, length) = (number(header, at, 4).filter(|kind| *kind != 0)?, number(header, at + 4, 4)? as usize);
+        if kind == wanted {
+            return header.get(at + 8..)?.get(..length);
+        }
+        at += 8 + length.next_multiple_of(8);
+    }
+}
+
+fn bitmaps(file: &File, place: &[u8]) -> Option<Vec<(String, bool)>> {
+    let directory = bytes_at(file, number(place, 16, 8)?, number(place, 8, 8)?.min(DIRECTORY_MAX) as usize)?;
+    let mut at = 0;
+    let entries = std::iter::from_fn(|| {
+        let entry = directory.get(at..)?;
+        let (flags, length, extra) = (number(entry, 12, 4)?, number(entry, 18, 2)?, number(entry, 20, 4)?);
+        let name = entry.get(24 + extra as usize..)?.get(..length as usize)?;
+        at += (24 + extra + length).next_multiple_of(8) as usize;
+        Some((String::from_utf8_lossy(name).into_owned(), flags == RECORDING))
+    });
+    Some(entries.filter(|(name, _)| name.starts_with(OURS)).collect())
+}
+
+fn bytes_at(file: &File, at: u64, most: usize) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; most];
+    let length = file.read_at(&mut bytes, at).ok()?;
+    bytes.truncate(length);
+    Some(bytes)
+}
+
+fn number(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
+    Some(bytes.get(at..)?.get(..length)?.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
+}

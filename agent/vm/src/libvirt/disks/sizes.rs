@@ -1,0 +1,98 @@
+//! The sizes of indirect disks, which only a QEMU can tell: that of their VM, or a helper.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::indirect::is_indirect;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::disk_server::Helper;
+use super::image;
+use crate::libvirt::daemon::virsh::ASK;
+use crate::libvirt::domain::{Disk, Domain};
+use crate::libvirt::host::{Host, field};
+use crate::libvirt::machine::Description;
+
+/// How long it is until a disk that could not be opened is tried again.
+const AGAIN: Duration = Duration::from_secs(60);
+/// The most disks that are remembered.
+const MAX: usize = 16_384;
+
+/// A size, and when it is to be measured again.
+type Measured = (Result<u64, Refusal>, Option<Instant>);
+
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Sizes {
+    known: Mutex<BTreeMap<PathBuf, Measured>>,
+    /// A host with many VMs that are off starts one helper at a time.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Sizes {
+    pub(in crate::libvirt) fn record(&self, path: &Path, bytes: u64) {
+        self.put(path, Ok(bytes), None);
+    }
+
+    fn put(&self, path: &Path, size: Result<u64, Refusal>, due: Option<Instant>) {
+        let mut known = self.known.lock();
+        if known.len() >= MAX {
+            known.pop_first();
+        }
+        known.insert(path.to_owned(), (size, due));
+    }
+}
+
+impl Host {
+    /// The size of `disk` of `domain`; `None` if its image tells that. With `anew` a running QEMU is asked again.
+    pub(in crate::libvirt) async fn size(
+        self: &Arc<Self>,
+        domain: &Domain,
+        disk: &Disk,
+        anew: bool,
+    ) -> Option<Result<u64, Refusal>> {
+        let path = image::path(disk).ok().filter(|path| is_indirect(path))?;
+        if let Err(refusal) = image::refuse_indirect(disk, self.uses_monitor) {
+            return Some(Err(refusal));
+        }
+        let (vm, known) = (domain.id.to_string(), self.sizes.known.lock().get(&path).cloned());
+        let waiting = || {
+            let message = format!("disk {} has not been opened yet", quoted(&disk.target));
+            Refusal::new(Class::Failed, Code::NotMeasured.word(), message)
+                .field(&format!("disk.{}", disk.target))
+                .remedy("try again in a moment")
+        };
+        if domain.run.is_some() {
+            let known = known.and_then(|(size, _)| size.ok());
+            if let Some(bytes) = known.filter(|_| !anew) {
+                return Some(Ok(bytes));
+            }
+            let answer = self.virsh.run(ASK, &["domblkinfo", &vm, &disk.target]).await.unwrap_or_default();
+            let bytes = field(&answer, "Capacity:").and_then(|bytes| bytes.parse().ok()).or(known);
+            bytes.iter().for_each(|bytes| self.sizes.record(&path, *bytes));
+            return Some(bytes.ok_or_else(waiting));
+        }
+        let (size, due) = known.unwrap_or_else(|| (Err(waiting()), Some(Instant::now())));
+        if due.is_some_and(|due| due <= Instant::now()) {
+            self.sizes.put(&path, size.clone(), None);
+            tokio::spawn(self.clone().measure(vm, disk.target.clone(), path));
+        }
+        Some(size)
+    }
+
+    async fn measure(self: Arc<Self>, vm: String, target: String, path: PathBuf) {
+        let _one = self.sizes.turn.lock().await;
+        let started = async {
+            let definition = self.virsh.run(ASK, &Description::question(&vm)).await?;
+            Helper::start(&self, &definition, &target, false).await
+        };
+        match started.await {
+            Ok(helper) => helper.end().await,
+            Err(why) => self.sizes.put(&path, Err(why.field(&format!("disk.{target}"))), Some(Instant::now() + AGAIN)),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Which files the domains of this host name, as they are defined now: the catalog may be seconds behind.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::evidence::{FileUse, User, Uses};
+use landfall_replica::image::indirect::of_network;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::aside::blocking;
+use crate::libvirt::daemon::virsh::{ASK, Trouble, Virsh};
+use crate::libvirt::domain::Domain;
+use crate::libvirt::replicas::definition::tree::Element;
+use crate::libvirt::replicas::hook::is_helper;
+use crate::retired;
+use crate::service::VmRole;
+use crate::xml::child;
+
+/// The last reading and when it began. Those who ask at the same time, as all VMs of a site do, share one.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct LastUses(Mutex<Option<(Instant, Uses)>>);
+
+impl LastUses {
+    /// The uses by a reading that began after this call. `replicas` is the service's folder of replicas.
+    pub(in crate::libvirt) async fn fresh(&self, virsh: &Virsh, replicas: &Path) -> Uses {
+        let asked_at = Instant::now();
+        let mut last = self.0.lock().await;
+        if let Some((_, uses)) = last.as_ref().filter(|(begun, _)| *begun > asked_at) {
+            return uses.clone();
+        }
+        let begun = Instant::now();
+        last.insert((begun, read(virsh, replicas).await)).1.clone()
+    }
+}
+
+pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
+    let running = virsh.run(ASK, &["list", "--uuid"]).await?;
+    let (mut descriptions, mut own) = (Vec::new(), BTreeSet::<VmId>::new());
+    for id in virsh.run(ASK, &["list", "--all", "--uuid"]).await?.split_whitespace() {
+        // A disk can be attached to the running VM alone, or to its definition alone.
+        let forms: [&[&str]; 2] = [&["dumpxml", "--inactive", id], &["dumpxml", id]];
+        for words in &forms[..if running.contains(id) { 2 } else { 1 }] {
+            let xml = match virsh.run(ASK, words).await {
+                Err(failure) if failure.trouble == Trouble::NoDomain => continue,
+                xml => xml?,
+            };
+            let domain = Domain::parse(&xml)?;
+            if is_helper(domain.id) {
+                continue;
+            }
+            own.extend((domain.role == VmRole::Primary).then_some(domain.id));
+            descriptions.push((User::Vm(domain.id, domain.name), xml));
+        }
+    }
+    let folder = replicas.to_owned();
+    for xml in blocking(move || retired::newest_definitions(&folder)).await? {
+        let domain = Domain::parse(&xml)?;
+        if !own.contains(&domain.id) {
+            descriptions.push((User::SetAside(domain.id, domain.name), xml));
+        }
+    }
+    let mut named = Vec::new();
+    for (by, xml) in descriptions {
+        named.push((by, files(virsh, &Element::domain(&xml)?).await));
+    }
+    blocking(move || {
+        let mut uses = Vec::new();
+        for (by, files) in named {
+            for (path, is_qcow2) in files {
+                uses.extend(if is_qcow2 { FileUse::of_image(&path, &by)? } else { vec![FileUse::named(path, &by)] });
+            }
+        }
+        Ok::<_, Refusal>(uses)
+    })
+    .await
+}
+
+/// Every path in a definition, and whether it is that of a qcow2 image.
+async fn files(virsh: &Virsh, domain: &Element) -> Vec<(PathBuf, bool)> {
+    let (mut found, mut open) = (Vec::new(), vec![(domain, false)]);
+    while let Some((element, is_qcow2)) = open.pop() {
+        let values = element.attributes.iter().map(|(_, value)| value.as_str()).chain([element.text.trim()]);
+        found.extend(values.filter(|value| value.starts_with('/')).map(|path| (PathBuf::from(path), is_qcow2)));
+        let network = element.get("protocol").zip(element.get("name"));
+        found.extend(network.map(|(protocol, name)| (of_network(protocol, name), false)));
+        if let Some((pool, volume)) = element.get("pool").zip(element.get("volume")) {
+            // A volume that libvirt does not find is not there.
+            let path = virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await;
+            found.extend(path.ok().map(|path| (PathBuf::from(path.trim()), is_qcow2)));
+        }
+        let has_qcow2 = ["driver", "format"].iter().any(|part| element.of_child(part, "type") == Some("qcow2"));
+        open.extend(element.children.iter().map(|child| (child, has_qcow2)));
+    }
+    found
+}
+
+/// The folder of the pool `default`. Without that pool it is the one in which libvirt's tools would make it.
+pub(in crate::libvirt) async fn default_pool(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
+    let pool = match virsh.run(ASK, &["pool-dumpxml", "default"]).await {
+        Err(failure) if failure.trouble == Trouble::Silent => return Err(failure.into()),
+        pool => pool.unwrap_or_default(),
+    };
+    let Ok(pool) = roxmltree::Document::parse(&pool) else { return Ok(Some("/var/lib/libvirt/images".into())) };
+    let pool = pool.root_element();
+    let folder = child(pool, "target").and_then(|target| child(target, "path")?.text());
+    Ok(folder.filter(|_| matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"))).map(PathBuf::from))
+}

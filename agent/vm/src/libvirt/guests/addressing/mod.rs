@@ -1,0 +1,195 @@
+//! Gives a guest that is away the addresses of its failover, through its agent, after each of its boots.
+//!
+//! Nothing on its disk changes. Once it has kept them for a minute it is left alone, so that people can change them.
+
+mod learning;
+mod programs;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Adapter, HostAddress};
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+pub(in crate::libvirt) use self::learning::learn;
+use self::programs::{Interface, NOT_YET, interfaces};
+use super::guest_agent::GuestAgent;
+use crate::instant::Note;
+use crate::libvirt::catalog::Catalog;
+use crate::libvirt::daemon::virsh::Virsh;
+use crate::libvirt::domain::Domain;
+use crate::libvirt::replicas::addresses::ADDRESSES;
+use crate::site::{ADDRESSES_NOT_SET, Addressed};
+
+/// For so long the guest's own configuration may come first, be it cloud-init or a DHCP client that gets no answer.
+const GUEST_FIRST: Duration = Duration::from_secs(90);
+/// How often the addresses are set in one boot: each time may cut the guest's connections.
+const TRIES: u32 = 4;
+/// The pauses before each further look at a guest that has them.
+const LOOKS_AFTER: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(45)];
+/// The pause between two looks at one that has not. It grows with the time since the boot.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+
+/// The boots of the guests that are given addresses.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Addressing {
+    boots: Mutex<BTreeMap<VmId, Arc<Boot>>>,
+}
+
+#[derive(Debug, Default)]
+struct Boot {
+    /// libvirt's number of the VM's run.
+    run: Option<u32>,
+    /// Held while the guest is asked.
+    tried: tokio::sync::Mutex<Tried>,
+    fault: Mutex<Option<Refusal>>,
+}
+
+#[derive(Debug, Default)]
+struct Tried {
+    /// When its agent first answered.
+    since: Option<Instant>,
+    count: u32,
+    /// What went wrong last.
+    why: String,
+}
+
+/// What of the addresses of `adapters` no interface has.
+fn missing(adapters: &[Adapter], found: &[Interface]) -> Vec<HostAddress> {
+    let has =
+        |adapter: &Adapter, address| found.iter().any(|one| one.mac == adapter.mac && one.address == Some(address));
+    let lacks =
+        |adapter: &Adapter| Vec::from_iter(adapter.network.addresses.iter().copied().filter(|one| !has(adapter, *one)));
+    adapters.iter().flat_map(lacks).collect()
+}
+
+impl Addressing {
+    fn boot(&self, domain: &Domain) -> Arc<Boot> {
+        let mut boots = self.boots.lock();
+        let boot = boots.entry(domain.id).or_default();
+        if boot.run != domain.run {
+            *boot = Arc::new(Boot { run: domain.run, ..Boot::default() });
+        }
+        boot.clone()
+    }
+
+    /// Reads the guest's addresses; if they are not the planned ones, sets them and reads them back.
+    pub(in crate::libvirt) async fn give(&self, virsh: &Virsh, domain: &Domain) -> Addressed {
+        if !domain.is_readdressed {
+            return Addressed::Unplanned;
+        }
+        let (boot, agent) = (self.boot(domain), GuestAgent { virsh, vm: domain.id });
+        let mut tried = boot.tried.lock().await;
+        let addressed = tried.give(agent, &domain.adapters).await;
+        match &addressed {
+            Addressed::Failed(refusal) => *boot.fault.lock() = Some(refusal.clone()),
+            Addressed::Has(_) => *boot.fault.lock() = None,
+            _ => {}
+        }
+        addressed
+    }
+
+    /// The guests that do not take their addresses.
+    pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
+        let note = |(vm, boot): (&VmId, &Arc<Boot>)| {
+            let Refusal { code, message, remedy, .. } = boot.fault.lock().clone()?;
+            Some(Note { vm: *vm, code, message, remedy: remedy.unwrap_or_default() })
+        };
+        self.boots.lock().iter().filter_map(note).collect()
+    }
+
+    /// Follows each boot of each such guest.
+    pub(in crate::libvirt) async fn follow(self: Arc<Self>, virsh: Virsh, catalog: Arc<Catalog>) {
+        let (mut polls, mut tasks) = (catalog.polls(), JoinSet::new());
+        let mut followed = BTreeMap::<(VmId, Option<u32>), AbortHandle>::new();
+        while polls.changed().await.is_ok() {
+            while tasks.try_join_next().is_some() {}
+            let (rebooted, mut all) = (catalog.take_rebooted(), catalog.all());
+            all.retain(|known| known.domain.is_readdressed && known.domain.run.is_some());
+            let goes_on = |vm: &VmId, run: Option<u32>| {
+                !rebooted.contains(vm) && all.iter().any(|known| (known.domain.id, known.domain.run) == (*vm, run))
+            };
+            self.boots.lock().retain(|vm, boot| goes_on(vm, boot.run));
+            followed.iter().filter(|((vm, run), _)| !goes_on(vm, *run)).for_each(|(_, task)| task.abort());
+            followed.retain(|(vm, run), _| goes_on(vm, *run));
+            for known in all {
+                let (this, virsh) = (self.clone(), virsh.clone());
+                let run = (known.domain.id, known.domain.run);
+                let follow = async move { this.follow_boot(&virsh, &known.domain).await };
+                followed.entry(run).or_insert_with(|| tasks.spawn(follow));
+            }
+        }
+    }
+
+    async fn follow_boot(&self, virsh: &Virsh, domain: &Domain) {
+        let (begun, mut looks) = (Instant::now(), LOOKS_AFTER.into_iter());
+        loop {
+            let pause = match self.give(virsh, domain).await {
+                Addressed::Has(_) => looks.next(),
+                _ => Some((begun.elapsed() / 30).clamp(PAUSE.0, PAUSE.1)),
+            };
+            let Some(pause) = pause else { return };
+            sleep(pause).await;
+        }
+    }
+}
+
+impl Tried {
+    async fn give(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter]) -> Addressed {
+        let read = async || agent.interfaces().await.map(|table| interfaces(&table));
+        let Some(mut found) = read().await else { return Addressed::Silent };
+        let is_late = self.since.get_or_insert_with(Instant::now).elapsed() >= GUEST_FIRST;
+        let mut is_forbidden = false;
+        if !missing(adapters, &found).is_empty() && self.count < TRIES {
+            is_forbidden = agent.runs_programs().await == Some(false);
+            if !is_forbidden {
+                self.set(agent, adapters, &found, is_late).await;
+                found = read().await.unwrap_or(found);
+            }
+        }
+        let lacking: Vec<String> = missing(adapters, &found).iter().map(ToString::to_string).collect();
+        let vm = agent.vm;
+        let (why, remedy) = match is_forbidden {
+            _ if lacking.is_empty() => {
+                return Addressed::Has(adapters.iter().flat_map(|adapter| adapter.network.addresses.clone()).collect());
+            }
+            true if is_late => ("its agent refuses guest-exec", "allow guest-exec in the guest, and restart its agent"),
+            false if is_late && self.count >= TRIES => (self.why.as_str(), "set them at the guest's console"),
+            _ => return Addressed::Pending,
+        };
+        let why: String = why.chars().filter(|letter| !letter.is_control()).take(200).collect();
+        let message = format!("the guest does not have {}: {why}", lacking.join(", "));
+        let remedy =
+            format!("{remedy}. If it is to keep others: `virsh metadata {vm} {ADDRESSES} --remove --live --config`");
+        Addressed::Failed(Refusal::new(Class::Failed, ADDRESSES_NOT_SET, message).remedy(remedy))
+    }
+
+    async fn set(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter], found: &[Interface], is_late: bool) {
+        // The last try is kept for a guest that is slow to bring its own configuration up.
+        if !is_late && self.count + 1 >= TRIES {
+            return;
+        }
+        let Some(system) = agent.system().await else { return };
+        let calls = match programs::is_windows(&system) {
+            true => {
+                programs::netsh(adapters, found).into_iter().map(|words| ("netsh.exe", words, String::new())).collect()
+            }
+            false => vec![("/bin/sh", Vec::new(), programs::script_that_sets(adapters, is_late))],
+        };
+        self.why = "it has not kept what was set".to_owned();
+        for (path, arguments, input) in calls {
+            match agent.run(path, &arguments, &input).await {
+                Ok(ran) if ran.code == NOT_YET && !is_late => return,
+                Ok(ran) if ran.code == 0 => {}
+                Ok(ran) => self.why = format!("{path} ended with {}: {}", ran.code, ran.last_words),
+                Err(why) => self.why = why,
+            }
+        }
+        self.count += 1;
+    }
+}

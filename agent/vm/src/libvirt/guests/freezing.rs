@@ -1,0 +1,113 @@
+//! Freezes a guest's file systems through QEMU's guest agent while an instant begins.
+//!
+//! A guest that stays frozen is as good as down, and a freeze that has timed out may still happen. So the thaw is repeated
+//! until it succeeds: by this service, by its guard, or by the next service, which finds a file with the VM's UUID.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::seam::Time;
+
+use crate::instant::Note;
+use crate::libvirt::daemon::guard::{self, Armed, ask_guest, is_unfrozen};
+use crate::libvirt::daemon::virsh::Trouble;
+use crate::libvirt::host::Host;
+
+/// How long a freeze and its thaw take at most if the guest's agent answers at all.
+const OVERDUE: Duration = Duration::from_secs(45);
+
+/// A guest whose file systems are frozen.
+#[must_use]
+pub(in crate::libvirt) struct FrozenGuest {
+    host: Arc<Host>,
+    vm: VmId,
+    since: Time,
+}
+
+/// Has a file for each guest that may be frozen. Nothing is synced: no guest outlives its host.
+fn folder(host: &Host) -> PathBuf {
+    host.private.join("frozen")
+}
+
+fn listed(host: &Host) -> impl Iterator<Item = (VmId, fs::DirEntry)> {
+    let files = fs::read_dir(folder(host)).into_iter().flatten().flatten();
+    files.filter_map(|file| Some((file.file_name().to_str()?.parse().ok()?, file)))
+}
+
+impl FrozenGuest {
+    /// Freezes the guest of `vm`, or says why that failed.
+    pub(in crate::libvirt) async fn freeze(host: &Arc<Host>, vm: VmId) -> Result<Self, String> {
+        let guest = Self { host: host.clone(), vm, since: host.clock.now() };
+        let file = guest.file();
+        if file.exists() {
+            return Err("the guest's agent has not answered since an earlier freeze".to_owned());
+        }
+        let written = fs::create_dir_all(folder(host)).and_then(|()| fs::write(&file, ""));
+        written.map_err(|error| format!("{}: {error}", file.display()))?;
+        if let Err(refusal) = host.guard.arm(&Armed::Frozen(vm)) {
+            guest.release();
+            return Err(refusal.message);
+        }
+        let Err(failure) = ask_guest(&host.guard.awaited(&host.virsh), vm, "domfsfreeze").await else {
+            return Ok(guest);
+        };
+        if is_unfrozen(&failure) {
+            guest.release()
+        } else {
+            guest.keep_thawing()
+        }
+        Err(match failure.trouble {
+            Trouble::GuestAgentAbsent => {
+                "QEMU's guest agent does not run in the VM, or the VM has no channel to it".to_owned()
+            }
+            _ => failure.said,
+        })
+    }
+
+    /// Thaws it, and says for how long it was frozen. A failure can mean that it has thawed too early, as Windows does.
+    pub(in crate::libvirt) async fn thaw(self) -> Result<Duration, String> {
+        let thawed = ask_guest(&self.host.virsh, self.vm, "domfsthaw").await;
+        let took = self.host.clock.now().since(self.since);
+        if thawed.is_ok() {
+            self.release()
+        } else {
+            self.keep_thawing()
+        }
+        thawed.map(|()| took).map_err(|failure| failure.said)
+    }
+
+    fn keep_thawing(self) {
+        tokio::spawn(async move {
+            guard::end(&self.host.virsh, &Armed::Frozen(self.vm)).await;
+            self.release();
+        });
+    }
+
+    fn release(self) {
+        self.host.guard.disarm(&Armed::Frozen(self.vm));
+        _ = fs::remove_file(self.file());
+    }
+
+    fn file(&self) -> PathBuf {
+        folder(&self.host).join(self.vm.to_string())
+    }
+}
+
+/// Thaws the guests that an earlier service may have left frozen.
+pub(in crate::libvirt) fn thaw_leftovers(host: &Arc<Host>) {
+    listed(host).for_each(|(vm, _)| FrozenGuest { host: host.clone(), vm, since: host.clock.now() }.keep_thawing());
+}
+
+/// The guests that do not confirm their thaw.
+pub(in crate::libvirt) fn notes(host: &Host) -> impl Iterator<Item = Note> {
+    let age = |file: &fs::DirEntry| file.metadata().ok()?.modified().ok()?.elapsed().ok();
+    listed(host).filter(move |(_, file)| age(file) > Some(OVERDUE)).map(|(vm, _)| Note {
+        vm,
+        code: "guest_frozen".to_owned(),
+        message: "the guest's file systems may be frozen: its agent does not confirm their thaw".to_owned(),
+        remedy: format!("restart qemu-guest-agent in the guest, then run `virsh domfsthaw {vm}`"),
+    })
+}

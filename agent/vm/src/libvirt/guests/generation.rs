@@ -1,0 +1,19 @@
+//! The generation ID of a VM, by which a guest such as a domain controller learns that it was set back in time.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use uuid::Uuid;
+
+use crate::libvirt::daemon::virsh::ASK;
+use crate::libvirt::host::Host;
+use crate::libvirt::machine::Description;
+use crate::libvirt::replicas::definition::tree::Element;
+
+/// Defines `vm` with this `generation`, if it has a `<genid>`.
+pub(in crate::libvirt) async fn set(host: &Host, vm: VmId, generation: Uuid) -> Result<(), Refusal> {
+    let stored = host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
+    let mut domain = Element::domain(&stored)?;
+    let Some(element) = domain.child_mut("genid") else { return Ok(()) };
+    element.text = generation.to_string();
+    host.define(domain.to_string()).await
+}

@@ -1,0 +1,171 @@
+//! What shows that a guest has booted: its agent, or an open port. libvirt calls a VM running that hangs in its firmware.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::guest_agent::GuestAgent;
+use crate::libvirt::daemon::virsh::{ASK, Virsh};
+use crate::libvirt::domain::Domain;
+use crate::site::{Guest, GuestQuestion};
+
+/// How long a guest on a network of this host may take to accept a connection.
+const CONNECT: Duration = Duration::from_secs(1);
+
+/// The most addresses that are taken from a guest, or tried.
+const ADDRESSES_MAX: usize = 16;
+
+/// Finds what is asked. A command that fails has found nothing.
+pub(in crate::libvirt) async fn ask(virsh: &Virsh, domain: &Domain, asked: &GuestQuestion) -> Guest {
+    let id = domain.id.to_string();
+    let printed = async |words: &[&str]| {
+        let answers = virsh.each_undiagnosed(ASK, &[words]).await.ok();
+        answers.filter(|(_, failure)| failure.is_none()).map(|(answers, _)| answers.concat())
+    };
+    let mut guest = Guest { has_agent: domain.has_agent, ..Guest::default() };
+    let agent = GuestAgent { virsh, vm: domain.id };
+    if domain.has_agent {
+        guest.system = agent.system().await.map(|text| system(&text));
+    }
+    if asked.addresses || asked.port.is_some() {
+        for source in ["lease", "arp"].into_iter().chain(guest.system.as_ref().map(|_| "agent")) {
+            let listed = match source {
+                "agent" => agent.interfaces().await,
+                _ => printed(&["domifaddr", &id, "--full", "--source", source]).await,
+            };
+            let listed = listed.unwrap_or_default();
+            guest.addresses.extend(addresses(&listed).filter(|(mac, _)| has_mac(domain, mac)).take(ADDRESSES_MAX));
+        }
+        guest.addresses.sort();
+        guest.addresses.dedup();
+    }
+    if let Some(port) = asked.port {
+        let known = asked.expected.iter().chain(guest.addresses.iter().map(|(_, address)| address));
+        guest.is_open = is_open(domain, known.copied().take(ADDRESSES_MAX).collect(), port).await;
+    }
+    if let Some(file) = &asked.screenshot {
+        let fresh = file.with_extension("new");
+        printed(&["screenshot", &id, "--file", &fresh.to_string_lossy()]).await;
+        place_as_png(&fresh, file).await;
+    }
+    guest
+}
+
+/// A libvirt before 9.0 writes PPM, which no browser shows.
+async fn place_as_png(fresh: &Path, file: &Path) {
+    let (fresh, file) = (fresh.to_owned(), file.to_owned());
+    _ = crate::aside::aside(move || {
+        let bytes = std::fs::read(&fresh)?;
+        if !bytes.starts_with(b"\x89PNG") {
+            let Some(png) = png_of(&bytes) else { return std::fs::remove_file(&fresh) };
+            std::fs::write(&fresh, png)?;
+        }
+        std::fs::rename(&fresh, file)
+    })
+    .await;
+}
+
+/// A PPM file as QEMU writes it: three lines, and three bytes for each pixel.
+fn png_of(ppm: &[u8]) -> Option<Vec<u8>> {
+    let [b"P6", size, b"255", pixels] = ppm.splitn(4, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let (width, height) = std::str::from_utf8(size).ok()?.split_once(' ')?;
+    let mut bytes = Vec::new();
+    let mut encoder = png::Encoder::new(&mut bytes, width.parse().ok()?, height.parse().ok()?);
+    encoder.set_color(png::ColorType::Rgb);
+    let mut writer = encoder.write_header().ok()?;
+    writer.write_image_data(pixels).and_then(|()| writer.finish()).ok()?;
+    Some(bytes)
+}
+
+fn has_mac(domain: &Domain, mac: &str) -> bool {
+    domain.adapters.iter().any(|adapter| adapter.mac == mac)
+}
+
+/// The system that `virsh guestinfo --os` names; empty if it names none.
+fn system(text: &str) -> String {
+    let field = |name: &str| {
+        text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
+    };
+    let named = field("os.pretty-name").map(str::to_owned);
+    let named = named.or_else(|| Some(format!("kernel {}", field("os.kernel-release")?))).unwrap_or_default();
+    named.chars().filter(|letter| !letter.is_control()).take(80).collect()
+}
+
+/// The IPv4 addresses in a table of `virsh domifaddr --full`, each with its hardware address.
+fn addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
+    table.lines().filter_map(|line| {
+        let mut words = line.split_whitespace().rev();
+        let address: Ipv4Addr = words.next()?.split('/').next()?.parse().ok()?;
+        let mac = words.nth(1)?.to_ascii_lowercase();
+        (!address.is_loopback() && !address.is_link_local()).then_some((mac, address))
+    })
+}
+
+/// Whether this very VM accepts a connection. Through a router another machine could answer, such as the VM's original.
+async fn is_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
+    let table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
+    let (routes, mut found) = (table("route"), None);
+    for address in addresses.into_iter().filter(|address| is_on_link(&routes, *address)) {
+        let is_connected = matches!(timeout(CONNECT, TcpStream::connect((address, port))).await, Ok(Ok(_)));
+        if is_connected && neighbours(&table("arp"), address).any(|mac| has_mac(domain, mac)) {
+            return Some(true);
+        }
+        found = Some(false);
+    }
+    found
+}
+
+/// Whether `/proc/net/route` has a route to `address` without a gateway.
+fn is_on_link(routes: &str, address: Ipv4Addr) -> bool {
+    routes.lines().any(|line| {
+        let number = |column| u32::from_str_radix(line.split_whitespace().nth(column)?, 16).ok();
+        let (Some(network), Some(0), Some(mask @ 1..)) = (number(1), number(2), number(7)) else { return false };
+        u32::from_ne_bytes(address.octets()) & mask == network
+    })
+}
+
+/// The hardware addresses that `/proc/net/arp` has for `address`.
+fn neighbours(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
+    table.lines().filter_map(move |line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|word| word.parse() == Ok(address)).and_then(|_| words.nth(2))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_screenshot_of_an_old_libvirt_becomes_a_png() {
+        let png = png_of(b"P6\n2 1\n255\n\n\x01\x02\xff\n\x00").unwrap();
+        let mut pixels = [0; 6];
+        png::Decoder::new(std::io::Cursor::new(png)).read_info().unwrap().next_frame(&mut pixels).unwrap();
+        assert_eq!(&pixels, b"\n\x01\x02\xff\n\x00");
+        for wrong in [&b"P6\n2 2\n255\nabcdef"[..], b"P6\n0 0\n255\n", b"P6\n99999 99999\n255\nabc", b"P5\n1 1\n255\na"]
+        {
+            assert_eq!(png_of(wrong), None);
+        }
+    }
+
+    #[test]
+    fn the_tables_of_virsh_and_the_kernel_are_read() {
+        let guest = Ipv4Addr::new(10, 77, 0, 50);
+        let listed = " lo 00:00:00:00:00:00 ipv4 127.0.0.1/8\n Ethernet 2 52:54:00:AA:bb:01 ipv4 10.77.0.50/24\n \
+                      eth0 52:54:00:aa:bb:01 ipv6 fe80::1/64";
+        assert_eq!(addresses(listed).collect::<Vec<_>>(), [("52:54:00:aa:bb:01".to_owned(), guest)]);
+        assert_eq!(system("os.id : debian\nos.pretty-name      : Debian 12\u{1b}\n"), "Debian 12");
+        assert_eq!(system("os.kernel-release   : 6.1.0"), "kernel 6.1.0");
+        let hex = |address: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(address));
+        let route = |to, via, mask| format!("br0\t{}\t{}\t0001\t0\t0\t0\t{}\t0\n", hex(to), hex(via), hex(mask));
+        let routes = route([0; 4], [10, 0, 0, 1], [0; 4]) + &route([10, 77, 0, 0], [0; 4], [255, 255, 255, 0]);
+        assert!(is_on_link(&routes, guest) && !is_on_link(&routes, Ipv4Addr::new(10, 78, 0, 50)));
+        let arp = "10.77.0.5 0x1 0x2 52:54:00:00:00:05 * br0\n10.77.0.50 0x1 0x2 52:54:00:aa:bb:01 * br0";
+        assert_eq!(neighbours(arp, guest).collect::<Vec<_>>(), ["52:54:00:aa:bb:01"]);
+    }
+}

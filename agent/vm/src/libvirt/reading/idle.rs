@@ -1,0 +1,98 @@
+//! An instant of a running VM that has written nothing since a mark. It needs no job, because nothing is read.
+
+use std::path::PathBuf;
+
+use landfall_proto::id::VmId;
+use roxmltree::Document;
+
+use crate::instant::{Mark, View};
+use crate::libvirt::daemon::virsh::CHANGE;
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::tracking::marks::Recorded;
+use crate::libvirt::tracking::memory::Memory;
+
+/// What the end of such an instant needs.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Idle {
+    vm: VmId,
+    persistent: bool,
+    since: Recorded,
+    marks: Vec<Recorded>,
+}
+
+impl Idle {
+    /// The instant of the VM that was `seen`, if QEMU has recorded no write to `disks`. libvirt must know the checkpoint
+    /// of `since`, if any disk stores its bitmap. Any doubt is left to a job.
+    pub(in crate::libvirt) async fn ask(
+        host: &Host,
+        seen: &DomainState,
+        since: &Recorded,
+        disks: &[&DiskImage],
+        memory: &Memory,
+    ) -> Option<Self> {
+        let (stored, others): (Vec<&DiskImage>, Vec<&DiskImage>) = disks.iter().partition(|disk| disk.tracked);
+        let is_still = others.iter().all(|disk| memory.written(disk.image.target.as_str(), since) == Some(0));
+        if !is_still || since.stamp.is_none() || since.stamp != stamp(disks.iter().copied()) {
+            return None;
+        }
+        let vm = seen.domain.id;
+        let question = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
+        let sizes = if stored.is_empty() { String::new() } else { host.virsh.run(CHANGE, &question).await.ok()? };
+        let is_idle = stored.iter().all(|disk| is_unwritten(&sizes, disk.image.target.as_str()));
+        is_idle.then(|| Self {
+            vm,
+            persistent: seen.persistent,
+            since: since.clone(),
+            marks: seen.domain.marks.clone(),
+        })
+    }
+
+    /// The view of one of its disks, which no server shows.
+    pub(in crate::libvirt) fn view(disk: &DiskImage) -> View {
+        View { unchanged: true, ..View::new(disk.image.target.clone(), PathBuf::new(), String::new()) }
+    }
+
+    /// Keeps it under the first mark, which is new only if the VM's definition has changed. The bitmaps were empty, so
+    /// they serve that mark as exactly as their own.
+    pub(in crate::libvirt) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) {
+        let Some((mark, keep)) = marks.filter(|(mark, _)| *mark != self.since.mark) else { return };
+        let before = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
+        let kept: Vec<Recorded> = [Recorded { mark, ..self.since }].into_iter().chain(before).collect();
+        if let Err(failure) = host.write_marks(self.vm, self.persistent, true, &kept).await {
+            tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+        }
+    }
+}
+
+/// When the images of `disks` were last written, if each tells that. A disk that is shrunk and enlarged again has lost
+/// data without a bit in its bitmap, but not without a write to its image. A raw volume gives its size: QEMU cannot
+/// shrink it.
+pub(in crate::libvirt) fn stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
+    let of = |disk: &DiskImage| disk.modified.or(disk.in_memory.then_some(disk.image.bytes.into()));
+    let times: Option<Vec<String>> = disks.map(|disk| Some(of(disk)?.to_string())).collect();
+    Some(times?.join(" "))
+}
+
+/// Whether the XML of a checkpoint says that nothing was written to `disk`. A broken bitmap has no size.
+fn is_unwritten(checkpoint: &str, disk: &str) -> bool {
+    Document::parse(checkpoint).is_ok_and(|checkpoint| {
+        let mut disks = checkpoint.descendants().filter(|node| node.has_tag_name("disk"));
+        disks.any(|node| node.attribute("name") == Some(disk) && node.attribute("size") == Some("0"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_size_of_zero_says_that_nothing_was_written() {
+        let checkpoint = "<domaincheckpoint><disks><disk name='vda' checkpoint='bitmap' size='0'/>\
+                          <disk name='vdb' checkpoint='bitmap' size='65536'/><disk name='vdc' checkpoint='bitmap'/>\
+                          </disks></domaincheckpoint>";
+        let unwritten = ["vda", "vdb", "vdc", "vdd"].map(|disk| is_unwritten(checkpoint, disk));
+        assert_eq!(unwritten, [true, false, false, false]);
+        assert!(!is_unwritten("", "vda"));
+    }
+}

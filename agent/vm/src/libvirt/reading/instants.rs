@@ -1,0 +1,423 @@
+//! The open instants, one per VM. The agent ends each one; it also ends when its time or the scratch space runs out.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::Consistency;
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant as Moment, sleep};
+
+use super::job::{Begun, Job, Running};
+use super::off::{Off, is_off, may_be_outdated};
+use super::scratch::CHECK_EVERY;
+use super::turns::{Turn, Turns};
+use crate::instant::{Asked, Instant, Mark, Note};
+use crate::libvirt::catalog::Catalog;
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure};
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::guests::freezing::FrozenGuest;
+use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::tracking::last_writes::Shutdown;
+use crate::libvirt::tracking::untouched::Untouched;
+use crate::service::HOLD_MAX;
+use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
+
+/// For so long after a boot a guest with a channel for an agent is not read without one.
+const AGENT_STARTS_WITHIN: Duration = Duration::from_secs(60);
+/// The most instants at a time: open ones and those that wait. A backup window has fewer.
+const INSTANTS_MAX: usize = 256;
+/// How long an instant waits for the VM's previous one: longer than a slice is held.
+const TURN_PATIENCE: Duration = Duration::from_secs(15);
+/// The most VMs for which a lack of scratch space is recorded.
+const INCIDENTS_MAX: usize = 256;
+/// For how long that is reported: over a weekend.
+const INCIDENT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
+
+/// The open instants of a host.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Instants {
+    /// The host.
+    pub host: Arc<Host>,
+    /// Its VMs.
+    pub catalog: Arc<Catalog>,
+    open: Mutex<BTreeMap<FreezeId, Entry>>,
+    incidents: Mutex<BTreeMap<VmId, (Moment, Note)>>,
+    pub(in crate::libvirt) untouched: Untouched,
+    turns: Turns,
+}
+
+#[derive(Debug)]
+struct Entry {
+    vm: VmId,
+    /// `None` while it waits for its turn or is being begun.
+    held: Option<(Held, Turn)>,
+    timer: Option<AbortHandle>,
+}
+
+/// What an instant rests on.
+#[derive(Debug)]
+enum Held {
+    Running(Running),
+    Off(Box<Off>),
+    /// Nothing is read: the guest is about to shut down.
+    Shutdown(Box<Shutdown>),
+}
+
+impl Instants {
+    /// None yet.
+    pub(in crate::libvirt) fn new(host: Arc<Host>, catalog: Arc<Catalog>) -> Self {
+        Self {
+            host,
+            catalog,
+            open: Mutex::default(),
+            incidents: Mutex::default(),
+            untouched: Untouched::default(),
+            turns: Turns::default(),
+        }
+    }
+
+    /// Begins an instant that ends after `hold`. With `asked` its disks are read from servers; without, from the images
+    /// of a VM that is off. It continues if the caller gives up, because a begun job must be recorded to be ended.
+    pub(in crate::libvirt) async fn begin(
+        self: &Arc<Self>,
+        vm: VmId,
+        hold: Duration,
+        asked: Option<Asked>,
+    ) -> Result<Instant, Refusal> {
+        if hold.is_zero() || hold > HOLD_MAX {
+            let remedy = format!("use 1 to {} milliseconds", HOLD_MAX.as_millis());
+            return Err(Refusal::invalid("hold_ms", &hold.as_millis().to_string(), &remedy));
+        }
+        let this = self.clone();
+        let begun = tokio::spawn(async move { this.take(vm, hold, asked).await });
+        begun.await.unwrap_or_else(|_| {
+            Err(Refusal::new(Class::Failed, "internal", "the VM service failed with an internal error")
+                .remedy("read vm-service.log in the .landfall folder of the VM path"))
+        })
+    }
+
+    async fn take(self: Arc<Self>, vm: VmId, hold: Duration, asked: Option<Asked>) -> Result<Instant, Refusal> {
+        let id = FreezeId(self.host.numbers.next()?);
+        self.hold(id, vm, hold, Box::pin(self.read(id, vm, asked))).await
+    }
+
+    /// Keeps the last writes of `vm` if it shuts down within `hold`, until what is given is thawed. `None` if that takes
+    /// nothing, or cannot be had: then its disks are compared.
+    pub(in crate::libvirt) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
+        let known = self.catalog.get(vm).ok()?;
+        let has_some = known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+        if !(self.host.uses_monitor && has_some && known.domain.run.is_some()) {
+            return None;
+        }
+        let id = FreezeId(self.host.numbers.next().ok()?);
+        let this = self.clone();
+        let begun = tokio::spawn(async move {
+            let begin = async {
+                let seen = this.host.query(vm).await?;
+                let found = this.host.images(&seen.domain).await.into_iter().flatten().collect();
+                let least = this.host.scratch.reserve()?;
+                let job = Shutdown::begin(&this.host, &this.catalog, id.0, &seen, found).await?;
+                let lost = || Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes");
+                Ok((Held::Shutdown(Box::new(job.ok_or_else(lost)?)), id, least))
+            };
+            this.hold(id, vm, hold, begin).await
+        });
+        let compared =
+            |refusal: &Refusal| tracing::warn!(%vm, %refusal, "the VM's disks will be compared once it is off");
+        begun.await.ok()?.inspect_err(compared).ok()
+    }
+
+    /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
+    async fn hold<T>(
+        self: &Arc<Self>,
+        id: FreezeId,
+        vm: VmId,
+        hold: Duration,
+        begin: impl Future<Output = Result<(Held, T, u64), Refusal>>,
+    ) -> Result<T, Refusal> {
+        self.enter(id, vm)?;
+        let taken = async {
+            let turn = self.turns.take(vm, TURN_PATIENCE).await?;
+            let (held, instant, least) = begin.await?;
+            Ok(((held, turn), instant, least))
+        };
+        let (held, instant, least) = match taken.await {
+            Ok(taken) => taken,
+            Err(refusal) => {
+                self.open.lock().remove(&id);
+                return Err(refusal);
+            }
+        };
+        let until = Moment::now() + hold;
+        let late = self.clone();
+        let timer = tokio::spawn(async move { late.watch(id, until, least).await }).abort_handle();
+        let given_up = {
+            let mut open = self.open.lock();
+            match open.get_mut(&id) {
+                Some(entry) => {
+                    (entry.held, entry.timer) = (Some(held), Some(timer));
+                    None
+                }
+                None => Some(held),
+            }
+        };
+        let Some((held, _turn)) = given_up else { return Ok(instant) };
+        self.end(held, None).await;
+        Err(Refusal::new(Class::Failed, "freeze_expired", "all instants were ended while this one began")
+            .remedy("no action is needed: it is tried again"))
+    }
+
+    /// Enters an instant before it begins, so that [`Instants::thaw_all`] ends it too.
+    fn enter(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
+        let mut open = self.open.lock();
+
+        if open.len() >= INSTANTS_MAX {
+            let message = format!("{INSTANTS_MAX} VMs are being read, which is the limit");
+            return Err(Refusal::new(Class::Failed, "too_many_freezes", message).remedy("it is tried again"));
+        }
+        open.insert(id, Entry { vm, held: None, timer: None });
+        Ok(())
+    }
+
+    /// If a guest's agent starts during a backup job, libvirt misses that and never speaks to it.
+    fn await_agent(&self, seen: &DomainState) -> Result<(), Refusal> {
+        let boots = self.catalog.since_boot(seen.domain.id).is_some_and(|since| since < AGENT_STARTS_WITHIN);
+        if !(boots && seen.state.starts_with("running") && seen.domain.has_agent && !seen.is_agent_connected) {
+            return Ok(());
+        }
+        let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
+        Err(Refusal::new(Class::Failed, "vm_busy", message).remedy("no action is needed: it is read within a minute"))
+    }
+
+    /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
+    async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
+        let host = &self.host;
+        let mut known = self.catalog.get(vm)?;
+        if known.domain.role == VmRole::Replica {
+            return Err(Refusal::new(Class::Refused, "vm_is_replica", format!("VM {vm} is a replica on this node"))
+                .field("vm")
+                .remedy("read its recovery points: `landfall point list`"));
+        }
+        let watched = self.catalog.watch(vm, id.0);
+        let seen = host.query(vm).await?;
+        if (known.domain.run, &known.domain.disks) != (seen.domain.run, &seen.domain.disks) {
+            self.catalog.invalidate(vm);
+            self.catalog.poll(host).await?;
+            known = self.catalog.get(vm)?;
+        }
+        self.await_agent(&seen)?;
+        let looked = host.images(&seen.domain).await;
+        // A disk that cannot be read may be one that is not replicated.
+        let (found, faults): (Vec<_>, Vec<_>) = looked.into_iter().partition(Result::is_ok);
+        let found: Vec<DiskImage> = found.into_iter().flatten().collect();
+        if let (true, Some(Err(fault))) = (found.is_empty(), faults.into_iter().next()) {
+            return Err(fault);
+        }
+        let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
+        // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
+        let machine = host.write_machine(vm, seen.description.clone()).await?;
+        let running = seen.domain.run.map(|_| seen.domain.clone());
+        let (held, mut instant, least) =
+            if seen.domain.run.is_some() && (asked.is_none() || !is_off(&seen, &found).await) {
+                let Some(asked) = asked else {
+                    let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
+                    return Err(Refusal::new(Class::Refused, "vm_runs", message).field("vm").remedy(
+                        "upgrade the agent of this node, which reads running VMs in another way, or stop the VM",
+                    ));
+                };
+                let least = host.scratch.reserve()?;
+                let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
+                let (running, instant) = self.read_running(frozen, seen, found, asked, watched).await?;
+                (Held::Running(running), instant, least)
+            } else {
+                // What a guest had in its memory is not on its disks.
+                let at_rest =
+                    seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
+                let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
+                let images = found.iter().map(|found| found.image.clone()).collect();
+                let has_migrated = seen.state.ends_with("(migrated)");
+                let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
+                let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
+                let instant = Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views);
+                (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
+            };
+        // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
+        if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))
+            && let Err(refusal) = host.confirm_disks(&domain).await
+        {
+            self.end(held, None).await;
+            return Err(refusal);
+        }
+        instant.frozen.images.extend(machine);
+        instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
+        Ok((held, instant, least))
+    }
+
+    /// Begins the job of a running VM, with its guest frozen meanwhile if that is asked for.
+    async fn read_running(
+        &self,
+        frozen: Frozen,
+        seen: DomainState,
+        found: Vec<DiskImage>,
+        asked: Asked,
+        watched: Option<u64>,
+    ) -> Result<(Running, Instant), Refusal> {
+        let guest = match asked.application {
+            true if seen.state.starts_with("running") => Some(FrozenGuest::freeze(&self.host, seen.domain.id).await),
+            true => Some(Err(format!("the VM is {}", seen.state))),
+            false => None,
+        };
+        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, (asked, watched)).await;
+        let mut instant = Instant::from(frozen);
+        if let Some(guest) = guest {
+            match async { guest?.thaw().await }.await {
+                Ok(took) => {
+                    instant.frozen.consistency = Consistency::Application;
+                    instant.at_rest_micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                }
+                Err(why) => instant.not_at_rest = Some(why),
+            }
+        }
+        let Begun { running, views, images } = begun?;
+        (instant.views, instant.frozen.images) = (views, images);
+        Ok((running, instant))
+    }
+
+    /// Forgets the marks of a VM. Refused while the VM is read; an instant waits for it.
+    pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
+        let known = self.catalog.get(vm)?;
+        let mut tops = known.images.iter().flatten().filter_map(|found| found.layers.first());
+        if known.domain.marks.is_empty() && tops.all(|top| top.bitmaps.is_empty()) {
+            return Ok(());
+        }
+        let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
+        let turn = self.turns.take(vm, Duration::ZERO).await?;
+        self.enter(id, vm)?;
+        let forgotten = tokio::spawn(async move {
+            let forgotten = crate::libvirt::tracking::checkpoints::forget_marks(&this.host, vm).await;
+            this.open.lock().remove(&id);
+            this.catalog.invalidate(vm);
+            drop(turn);
+            forgotten
+        });
+        forgotten.await.unwrap_or(Ok(()))
+    }
+
+    /// Ends an instant at `until`, or when only `least` bytes are free for what the guest overwrites.
+    async fn watch(&self, id: FreezeId, until: Moment, least: u64) {
+        let full = loop {
+            if Moment::now() >= until {
+                break false;
+            }
+            if least > 0 && self.host.scratch.free().is_ok_and(|free| free < least) {
+                break true;
+            }
+            sleep(CHECK_EVERY.min(until.saturating_duration_since(Moment::now()))).await;
+        };
+        let Some(entry) = self.open.lock().remove(&id) else { return };
+        if full {
+            tracing::warn!(vm = %entry.vm, "an instant ends early, because the room for what the guest overwrites is used");
+        } else {
+            tracing::warn!(vm = %entry.vm, "an instant was not ended in time and ends automatically");
+        }
+        if let Some((held, _turn)) = entry.held {
+            self.end(held, None).await;
+        }
+    }
+
+    /// Ends an instant, and keeps it under a mark if one is given. An unknown instant has not held.
+    pub(in crate::libvirt) async fn thaw(
+        self: &Arc<Self>,
+        id: FreezeId,
+        marks: Option<(Mark, Option<Mark>)>,
+    ) -> Thawed {
+        let entry = self.open.lock().remove(&id);
+        let (this, mut held) = (self.clone(), false);
+        if let Some(Entry { held: Some((ended, turn)), timer, .. }) = entry {
+            timer.iter().for_each(AbortHandle::abort);
+            let ending = async move {
+                let _turn = turn;
+                this.end(ended, marks).await
+            };
+            held = tokio::spawn(ending).await.unwrap_or(false);
+        }
+        Thawed { held, stood_still_micros: 0 }
+    }
+
+    /// Ends every instant.
+    pub(in crate::libvirt) async fn thaw_all(self: &Arc<Self>) {
+        let ids: Vec<FreezeId> = self.open.lock().keys().copied().collect();
+        futures_util::future::join_all(ids.into_iter().map(|id| self.thaw(id, None))).await;
+    }
+
+    /// The caller holds the VM's turn, so that its next instant begins only after this.
+    async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
+        match held {
+            Held::Running(Running::Job(job)) => job.end(&self.host, marks).await,
+            Held::Running(Running::Idle(idle)) => {
+                idle.end(&self.host, marks).await;
+                true
+            }
+            Held::Shutdown(job) => {
+                job.end(&self.host, &self.catalog).await;
+                true
+            }
+            Held::Off(off) => {
+                let run = self.catalog.get(off.vm).ok().map(|known| known.run);
+                off.end(&self.host, run, marks, &self.untouched).await
+            }
+        }
+    }
+
+    /// Whether no instant is open.
+    pub(in crate::libvirt) fn is_empty(&self) -> bool {
+        self.open.lock().is_empty()
+    }
+
+    /// Resumes a VM that QEMU has paused because its instant has used up the scratch space.
+    pub(in crate::libvirt) async fn unblock(self: &Arc<Self>, vm: VmId) {
+        let id = {
+            let open = self.open.lock();
+            let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
+            // The one that holds the VM, rather than one that waits.
+            of_vm.min_by_key(|(_, entry)| entry.held.is_none()).map(|(id, _)| *id)
+        };
+        let Some(id) = id else { return };
+        self.thaw(id, None).await;
+        let name = vm.to_string();
+        let resumed = match self.host.virsh.run(ASK, &["domstate", &name, "--reason"]).await {
+            Ok(state) if state.trim() == "paused (I/O error)" => self.host.virsh.run(CHANGE, &["resume", &name]).await,
+            _ => return,
+        };
+        self.record_incident(vm, resumed.err());
+    }
+
+    fn record_incident(&self, vm: VmId, failure: Option<Failure>) {
+        let (code, remedy) = ("paused_for_room", "free space on the file system of vm_service.path, or enlarge it");
+        let (message, remedy) = match failure {
+            None => (
+                "the VM stood still for a moment: there was no room for what it overwrote while it was read".to_owned(),
+                remedy.to_owned(),
+            ),
+            Some(failure) => {
+                (format!("the VM stands still and cannot be resumed: {failure}"), format!("run `virsh resume {vm}`"))
+            }
+        };
+        tracing::error!(%vm, "{message}");
+        let mut incidents = self.incidents.lock();
+        if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
+            incidents.insert(vm, (Moment::now(), Note { vm, code: code.to_owned(), message, remedy }));
+        }
+    }
+
+    /// The VMs that were paused while they were read.
+    pub(in crate::libvirt) fn incidents(&self) -> Vec<Note> {
+        let mut incidents = self.incidents.lock();
+        incidents.retain(|_, (at, _)| at.elapsed() < INCIDENT_LIFETIME);
+        incidents.values().map(|(_, note)| note.clone()).collect()
+    }
+}

@@ -1,0 +1,397 @@
+//! An instant of a VM that runs: a backup job of libvirt, from whose server its disks are read while the guest goes on.
+//!
+//! Each job begins a bitmap, in which QEMU records what is written. [`Job::end`] either keeps it under a mark or deletes
+//! it. The marks and checkpoints change before the job ends: until then no migration can take the VM away.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use tokio::time::{Instant as Moment, sleep};
+
+use super::idle::{self, Idle};
+use super::sockets::socket;
+use crate::aside::aside;
+use crate::instant::{Asked, Mark, View};
+use crate::libvirt::daemon::guard::{Armed, end_job, job_socket};
+use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble};
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::host::{DomainState, Host, XmlFile};
+use crate::libvirt::tracking::checkpoints::{Script, redefinition, stale};
+use crate::libvirt::tracking::covered;
+use crate::libvirt::tracking::marks::{OURS, Recorded};
+use crate::libvirt::tracking::memory::{Memory, remove_unmarked};
+use crate::service::Image;
+use crate::xml::escaped;
+
+/// The name under which a server offers what has changed.
+const CHANGED: &str = "changed";
+/// How long libvirt may take to remove the files of a job that has ended.
+const TIDY: Duration = Duration::from_secs(10);
+/// The interval at which they are looked for.
+const POLL: Duration = Duration::from_millis(10);
+
+/// A job that is open.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Job {
+    /// The VM.
+    pub vm: VmId,
+    socket: String,
+    /// The name of its bitmaps; none where QEMU can record the writes of no disk.
+    own: Option<String>,
+    memory: Memory,
+    seen: DomainState,
+    found: Vec<DiskImage>,
+    files: Vec<PathBuf>,
+}
+
+/// What the instant of a running VM rests on.
+#[derive(Debug)]
+pub(in crate::libvirt) enum Running {
+    /// Its job.
+    Job(Box<Job>),
+    /// Nothing was written, so no job was begun.
+    Idle(Idle),
+}
+
+/// What an instant offers.
+pub(in crate::libvirt) struct Begun {
+    /// What it rests on.
+    pub running: Running,
+    /// Where the disks are read.
+    pub views: Vec<View>,
+    /// Their images, and those of disks that are read as files.
+    pub images: Vec<Image>,
+}
+
+/// What the XML of a job is made of.
+struct Plan<'a> {
+    number: u64,
+    socket: &'a Path,
+    found: &'a [DiskImage],
+    /// With the disks whose changes are known.
+    since: Option<&'a Recorded>,
+    own: Option<&'a str>,
+}
+
+impl Job {
+    /// Begins the job `number` of the VM that was `seen`, with what was written since the mark. The VM has been
+    /// watched since the instant with the number `watched`.
+    pub(in crate::libvirt) async fn begin(
+        host: &Arc<Host>,
+        number: u64,
+        seen: DomainState,
+        found: Vec<DiskImage>,
+        (asked, watched): (Asked, Option<u64>),
+    ) -> Result<Begun, Refusal> {
+        let vm = seen.domain.id;
+        let (socket, path) = socket(host, &seen.domain, number)?;
+        let memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
+        host.last_writes.forget(vm);
+        // Another node may have given the same number to a VM that has come here.
+        let prefix = format!("{OURS}{}-", host.node);
+        let own = (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
+        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
+            let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
+            let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
+            let known = found.iter().filter(|found| since.layers(found, watched).is_some());
+            Recorded { disks: known.map(layers).collect(), ..since.clone() }
+        });
+        let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
+        let mut job = Self { vm, socket, own, memory, seen, found, files };
+        host.guard.arm(&job.armed())?;
+        let opened = job.open(host, number, &path, since, asked).await;
+        let images = job.found.iter().map(|found| found.image.clone()).collect();
+        match opened {
+            Ok((views, None)) => Ok(Begun { running: Running::Job(Box::new(job)), views, images }),
+            Ok((views, Some(idle))) => {
+                job.release(host);
+                Ok(Begun { running: Running::Idle(idle), views, images })
+            }
+            Err(refusal) => {
+                job.close(host, false).await;
+                Err(refusal)
+            }
+        }
+    }
+
+    /// The instant without a job, if nothing was written `since`. Then libvirt forgets the checkpoint again.
+    async fn idle(&self, host: &Host, since: &Recorded) -> Result<Option<Idle>, Refusal> {
+        // A job withdraws checkpoints that were left over, and gives a disk with other layers a bitmap in one file.
+        let declared = usize::from(!since.disks.is_empty());
+        let is_tidy = self.seen.checkpoints.len() == declared && self.memory.stale(&self.seen.domain.marks).is_empty();
+        let is_plain = !since.shared && is_tidy && self.seen.domain.marks.contains(since);
+        let disks: Vec<&DiskImage> = read(&self.found).collect();
+        let has_bitmap = |found: &&DiskImage| found.in_memory || since.disks.contains_key(found.image.target.as_str());
+        if !is_plain || !disks.iter().all(has_bitmap) {
+            return Ok(None);
+        }
+        let Some(idle) = Idle::ask(host, &self.seen, since, &disks, &self.memory).await else { return Ok(None) };
+        if !self.has_same_layers().await {
+            return Ok(None);
+        }
+        if declared > 0 {
+            let command = ["checkpoint-delete", &self.vm.to_string(), &since.checkpoint, "--metadata"];
+            host.virsh.run(CHANGE, &command).await?;
+        }
+        Ok(Some(idle))
+    }
+
+    /// A pull may have ended since the layers were looked at.
+    async fn has_same_layers(&self) -> bool {
+        let found = self.found.clone();
+        aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
+    }
+
+    async fn open(
+        &mut self,
+        host: &Host,
+        number: u64,
+        socket: &Path,
+        mut since: Option<Recorded>,
+        asked: Asked,
+    ) -> Result<(Vec<View>, Option<Idle>), Refusal> {
+        if let Some(mark) = since.as_mut().filter(|since| !since.disks.is_empty()) {
+            let file = redefinition(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
+            let command =
+                ["checkpoint-create", &self.vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
+            match host.guard.awaited(&host.virsh).run(CHANGE, &command).await {
+                Ok(_) => self.seen.checkpoints.push(mark.checkpoint.clone()),
+                Err(failure) if failure.trouble == Trouble::TrackingLost => {
+                    tracing::warn!(vm = %self.seen.domain.name, %failure, "what was written to the VM is not known");
+                    mark.disks.clear();
+                }
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+        if let Some(since) = since.as_ref().filter(|_| asked.skips_unchanged)
+            && let Some(idle) = self.idle(host, since).await?
+        {
+            return Ok((read(&self.found).map(Idle::view).collect(), Some(idle)));
+        }
+        if let Some(own) = self.own.as_ref().filter(|_| self.memory.is_used()) {
+            host.guard.arm(&Armed::Bitmap(self.vm, own.clone()))?;
+            self.memory.begin(&host.guard.awaited(&host.virsh), own).await;
+        }
+        let stored = since.as_ref().filter(|since| !since.disks.is_empty());
+        let plan =
+            Plan { number, socket, found: &self.found, since: stored, own: self.checkpoint().map(String::as_str) };
+        plan.begin(host, self.vm).await?;
+        // No pull can end while the job is open.
+        let is_same = self.has_same_layers().await;
+        let view = |found: &DiskImage| {
+            let target = &found.image.target;
+            let mut view = View::new(target.clone(), socket.to_owned(), target.to_string());
+            view.changed = (is_same && plan.is_known(found)).then(|| format!("qemu:dirty-bitmap:{CHANGED}"));
+            view
+        };
+        let mut views: Vec<View> = read(&self.found).map(view).collect();
+        if let Some(since) = stored.filter(|since| since.shared) {
+            let now = covered::written(&views, &self.found).await;
+            covered::verify(host, self.vm, since, &now, &mut views).await;
+        }
+        if let Some(since) = &since {
+            self.show_memory(host, since, &mut views).await;
+        }
+        Ok((views, None))
+    }
+
+    /// Gives the `views` the changes that QEMU has in its memory.
+    async fn show_memory(&self, host: &Host, since: &Recorded, views: &mut [View]) {
+        let mut exports = self.memory.export(&host.virsh, since, CHANGED).await.unwrap_or_else(|failure| {
+            tracing::warn!(vm = %self.seen.domain.name, %failure, "what was written to the VM is not known");
+            BTreeMap::new()
+        });
+        for view in views {
+            if let Some(export) = exports.remove(view.target.as_str()) {
+                view.export = export;
+                view.changed = Some(format!("qemu:dirty-bitmap:{CHANGED}"));
+            }
+        }
+    }
+
+    /// The name of its bitmaps, if libvirt stores any of them.
+    fn checkpoint(&self) -> Option<&String> {
+        self.own.as_ref().filter(|_| self.found.iter().any(|found| found.tracked))
+    }
+
+    /// Whether the VM is still read through this job: then everything that was read is of one instant.
+    async fn is_held(&self, host: &Host) -> bool {
+        let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
+            tracing::warn!(vm = %self.vm, %failure, "libvirt does not say whether a backup job is still open");
+        });
+        open.is_ok_and(|open| open.as_ref() == Some(&self.socket))
+    }
+
+    /// Ends it, and keeps it under the first mark where there is one. Of the earlier marks only the second one stays.
+    /// Whether the instant held until now.
+    pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
+        let held = self.is_held(host).await;
+        let is_clean = held && {
+            let kept = self.record(host, marks).await;
+            let kept = kept.as_ref().unwrap_or(&self.seen.domain.marks);
+            let is_swept = self.memory.sweep(&host.virsh, kept).await;
+            self.abort(host, kept).await && is_swept
+        };
+        self.close(host, is_clean).await;
+        held
+    }
+
+    /// Writes the marks into the VM's metadata; gives those that stay.
+    async fn record(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<Recorded>> {
+        let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
+        let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
+        let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
+        let own = Recorded {
+            mark,
+            checkpoint,
+            disks,
+            in_memory: self.memory.begun(),
+            shared: false,
+            stamp: idle::stamp(read(&self.found)),
+        };
+        let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
+        if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
+            tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+            return None;
+        }
+        if kept.iter().all(|kept| !kept.shared) {
+            covered::forget(host, self.vm);
+        }
+        Some(kept)
+    }
+
+    /// Ends the job, as far as it is still there.
+    async fn close(self, host: &Arc<Host>, is_clean: bool) {
+        if !is_clean && let Err(failure) = self.end_now(host).await {
+            // A job outlives libvirt's daemon. Left open, it would keep the next instant out and fill its scratch files.
+            tracing::warn!(vm = %self.vm, %failure, "a backup job is ended as soon as libvirt answers");
+            let host = host.clone();
+            tokio::spawn(async move {
+                for armed in [self.armed()].into_iter().chain(self.armed_bitmap()) {
+                    crate::libvirt::daemon::guard::end(&host.virsh, &armed).await;
+                }
+                self.release(&host);
+            });
+            return;
+        }
+        self.release(host);
+    }
+
+    async fn end_now(&self, host: &Host) -> Result<(), Failure> {
+        end_job(&host.virsh, self.vm, &self.socket).await?;
+        match self.armed_bitmap() {
+            Some(Armed::Bitmap(vm, name)) => remove_unmarked(&host.virsh, vm, &name).await,
+            _ => Ok(()),
+        }
+    }
+
+    fn armed_bitmap(&self) -> Option<Armed> {
+        self.own.clone().filter(|_| self.memory.is_used()).map(|own| Armed::Bitmap(self.vm, own))
+    }
+
+    fn armed(&self) -> Armed {
+        Armed::Job(self.vm, self.socket.clone())
+    }
+
+    fn release(&self, host: &Host) {
+        host.guard.disarm(&self.armed());
+        self.armed_bitmap().iter().for_each(|armed| host.guard.disarm(armed));
+        self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
+    }
+
+    /// Withdraws the checkpoints, deletes the bitmaps that no mark among `kept` names, and ends the job. Whether all
+    /// went well, up to the files of the job.
+    async fn abort(&self, host: &Host, kept: &[Recorded]) -> bool {
+        let (mut script, earlier) = (Script::default(), &self.seen.domain.marks);
+        for name in self.seen.checkpoints.iter().chain(self.checkpoint()).collect::<BTreeSet<_>>() {
+            let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
+            script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
+        }
+        script.delete(host, self.vm, stale(&self.found, earlier, kept)).await;
+        script.add("domjobabort", self.vm, &[]);
+        let failure = script.run(&host.virsh).await.err();
+        if let Some(failure) = &failure {
+            tracing::info!(vm = %self.vm, %failure, "a backup job did not end cleanly");
+            if matches!(failure.trouble, Trouble::NoDaemon | Trouble::Silent) {
+                return false;
+            }
+        }
+        // libvirt answers before the job is gone; its files go with it.
+        let until = Moment::now() + TIDY;
+        while self.files.iter().any(|file| file.exists()) {
+            if Moment::now() > until {
+                return false;
+            }
+            sleep(POLL).await;
+        }
+        failure.is_none()
+    }
+}
+
+/// A disk as a mark records it.
+fn layers(found: &DiskImage) -> (String, Vec<String>) {
+    (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
+}
+
+impl Plan<'_> {
+    async fn begin(&self, host: &Host, vm: VmId) -> Result<(), Refusal> {
+        let mut files = vec![host.xml_file(self.backup(host)).await?];
+        if let Some(checkpoint) = self.checkpoint() {
+            files.push(host.xml_file(checkpoint).await?);
+        }
+        let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
+        let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
+        Ok(host.guard.awaited(&host.virsh).run(CHANGE, &command).await.map(drop)?)
+    }
+
+    /// Whether the changes of a disk are known.
+    fn is_known(&self, found: &DiskImage) -> bool {
+        self.since.is_some_and(|since| since.disks.contains_key(found.image.target.as_str()))
+    }
+
+    fn backup(&self, host: &Host) -> String {
+        let disks: String = self.found.iter().map(|found| self.disk(host, found)).collect();
+        let since = self.since.map(|since| format!("<incremental>{}</incremental>", escaped(&since.checkpoint)));
+        let socket = escaped(&self.socket.to_string_lossy());
+        format!(
+            "<domainbackup mode='pull'>{}<server transport='unix' socket='{socket}'/><disks>{disks}</disks></domainbackup>",
+            since.unwrap_or_default()
+        )
+    }
+
+    fn disk(&self, host: &Host, found: &DiskImage) -> String {
+        let target = found.image.target.as_str();
+        if found.read_only {
+            return format!("<disk name='{target}' backup='no'/>");
+        }
+        // A disk that was plugged in since the mark is read whole.
+        let changes = match self.is_known(found) {
+            true => format!("exportbitmap='{CHANGED}'"),
+            false => "backupmode='full'".to_owned(),
+        };
+        let file = escaped(&host.scratch.file(self.number, target).to_string_lossy());
+        format!(
+            "<disk name='{target}' backup='yes' type='file' exportname='{target}' {changes}><driver type='qcow2'/>\
+             <scratch file='{file}'/></disk>"
+        )
+    }
+
+    fn checkpoint(&self) -> Option<String> {
+        let own = self.own?;
+        let disks = self.found.iter().map(|found| {
+            let kind = if found.tracked { "bitmap" } else { "no" };
+            format!("<disk name='{}' checkpoint='{kind}'/>", found.image.target)
+        });
+        let (name, disks) = (escaped(own), disks.collect::<String>());
+        Some(format!("<domaincheckpoint><name>{name}</name><disks>{disks}</disks></domaincheckpoint>"))
+    }
+}
+
+/// The disks that are read from the job's server.
+fn read(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
+    found.iter().filter(|found| !found.read_only)
+}

@@ -1,0 +1,324 @@
+//! An instant of a VM that is off: `qemu-nbd` serves its images, each with the bitmap that QEMU left in it. A
+//! helper serves an indirect disk.
+//!
+//! The images are not locked, so that the VM can be started. Then the instant has not held. A VM that was restored or
+//! migrated while paused is read this way too: until it is resumed its QEMU has let go of the images, and begins no job.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::indirect::{is_indirect, stored_in};
+use landfall_replica::image::qemu::{QEMU_NBD, missing, options};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant as Moment, sleep};
+
+use super::idle::Idle;
+use super::sockets::socket_name;
+use crate::aside::aside;
+use crate::instant::{Asked, Mark, View};
+use crate::libvirt::daemon::guard::Armed;
+use crate::libvirt::daemon::virsh::ASK;
+use crate::libvirt::disks::disk_server::Helper;
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::disks::layers::has_writer;
+use crate::libvirt::disks::shared_storage;
+use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::replicas::is_stopped_for_lock;
+use crate::libvirt::tracking::covered::{self, Written};
+use crate::libvirt::tracking::last_writes::LAST;
+use crate::libvirt::tracking::marks::Recorded;
+use crate::libvirt::tracking::untouched::{Stamps, Untouched};
+use crate::retired::REPLICAS;
+use crate::service::Image;
+
+/// How long it may take until it answers.
+const START: Duration = Duration::from_secs(10);
+/// The interval at which it is tried.
+const POLL: Duration = Duration::from_millis(10);
+/// The most connections to one server: the agent reads a disk on several.
+const CLIENTS: &str = "--shared=16";
+
+/// An instant of a VM that is off.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Off {
+    /// The VM.
+    pub vm: VmId,
+    seen: DomainState,
+    /// The images that the VM writes.
+    written_to: Vec<PathBuf>,
+    since: Option<Recorded>,
+    /// What the bitmaps of that mark have recorded.
+    written: Written,
+    /// Its disks when the instant began.
+    stamps: Stamps,
+    /// Whether any later write would change the stamps.
+    quiet: bool,
+    servers: Vec<Server>,
+    helpers: Vec<Helper>,
+}
+
+#[derive(Debug)]
+struct Server {
+    child: Child,
+    armed: Armed,
+    socket: PathBuf,
+}
+
+/// Refuses if another host runs the VM, whose agent may not be there to say so. That QEMU has locked all that it writes.
+async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
+    let mut files: Vec<_> =
+        found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
+    crate::aside::blocking(move || {
+        files.retain(|file| file.is_file());
+        if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::is_written(file)) {
+            return Ok(());
+        }
+        let message = "the VM is off on this host, but another QEMU writes its images";
+        Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message)
+            .field("vm")
+            .remedy("if another host runs the VM, start that host's agent: `landfall node list` shows which is down"))
+    })
+    .await
+}
+
+impl Off {
+    /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
+    /// are only watched, for an agent that reads the files.
+    pub(in crate::libvirt) async fn begin(
+        host: &Arc<Host>,
+        run: u64,
+        seen: DomainState,
+        found: &[DiskImage],
+        asked: Option<Asked>,
+        untouched: &Untouched,
+    ) -> Result<(Self, Vec<View>), Refusal> {
+        let (vm, since) = (seen.domain.id, asked.and_then(|asked| asked.since));
+        if seen.domain.run.is_none() {
+            refuse_written(found).await?;
+        }
+        let stamps = Stamps::of(host, vm, run, found).await;
+        let unchanged = since.is_some_and(|mark| untouched.since(vm, mark, &stamps));
+        let is_unread = unchanged && asked.is_some_and(|asked| asked.skips_unchanged);
+        let fronts = since.map(|mark| host.last_writes.since(vm, mark, &stamps)).unwrap_or_default();
+        let mut off = Self {
+            vm,
+            written_to: written_to(found),
+            since: seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
+            written: Written::new(),
+            quiet: stamps.are_quiet(i128::from(host.clock.wall().0) * 1_000_000),
+            servers: Vec::new(),
+            helpers: Vec::new(),
+            seen,
+            stamps,
+        };
+        let mut views = Vec::new();
+        for found in found.iter().filter(|_| asked.is_some()) {
+            let view = match is_unread && is_indirect(&found.image.path) {
+                true => Ok(Idle::view(found)),
+                false => off.show(host, found, fronts.get(found.image.target.as_str())).await,
+            };
+            match view {
+                Ok(view) => views.push(view),
+                Err(refusal) => {
+                    off.close(host).await;
+                    return Err(refusal);
+                }
+            }
+        }
+        let (last, mut views): (Vec<View>, Vec<View>) =
+            views.into_iter().partition(|view| fronts.contains_key(view.target.as_str()));
+        off.written = covered::written(&views, found).await;
+        if let Some(since) = off.since.as_ref().filter(|since| since.shared) {
+            covered::verify(host, vm, since, &off.written, &mut views).await;
+        }
+        views.extend(last);
+        views.iter_mut().for_each(|view| view.unchanged = unchanged);
+        Ok((off, views))
+    }
+
+    /// Serves one disk, with the bitmap of its `front` or its own.
+    async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
+        let mut plain = options(&found.image.path, found.image.format);
+        if is_indirect(&found.image.path) {
+            let helper =
+                Helper::start(host, self.seen.description.stored(), found.image.target.as_str(), false).await?;
+            let view = helper.view.clone();
+            self.helpers.push(helper);
+            if front.is_none() {
+                return Ok(view);
+            }
+            let server = json!({ "type": "unix", "path": view.socket });
+            plain = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
+        }
+        // `qemu-nbd` offers the bitmap of one layer.
+        let is_whole = |since: &&Recorded| {
+            let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
+            since.layers(found, false) == Some(1) && top == Some(true)
+        };
+        let (file, bitmap) = match front {
+            Some(front) => (behind(front, &plain), Some(LAST.to_owned())),
+            None => (plain.clone(), self.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone())),
+        };
+        match self.serve(host, &found.image, &file, bitmap.as_deref()).await {
+            Err(refusal) if bitmap.is_some() => {
+                tracing::warn!(vm = %self.seen.domain.name, %refusal, "what was written to the VM is not known");
+                self.serve(host, &found.image, &plain, None).await
+            }
+            served => served,
+        }
+    }
+
+    async fn serve(&mut self, host: &Host, image: &Image, file: &Value, bitmap: Option<&str>) -> Result<View, Refusal> {
+        let name = socket_name(host.numbers.next()?);
+        let socket = host.private.join(&name);
+        let mut command = Command::new(QEMU_NBD);
+        command.args(["--persistent", "--read-only", CLIENTS, "--socket"]).arg(&socket);
+        command.args(["--export-name", image.target.as_str()]);
+        if let Some(bitmap) = bitmap {
+            command.args(["--bitmap", bitmap]);
+        }
+        command
+            .arg(format!("json:{file}"))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        let mut child = command.spawn().map_err(|error| missing(QEMU_NBD, &error))?;
+        let armed = Armed::Server(child.id().and_then(|pid| pid.try_into().ok()).unwrap_or_default(), name);
+        if let Err(refusal) = host.guard.arm(&armed) {
+            _ = child.kill().await;
+            return Err(refusal);
+        }
+        let answered = answers(&mut child, &socket).await;
+        self.servers.push(Server { child, armed, socket: socket.clone() });
+        answered.map_err(|why| {
+            let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.seen.domain.name);
+            Refusal::new(Class::Failed, "image_unusable", message)
+                .field(&format!("disk.{}", image.target))
+                .remedy(format!("check its image: `qemu-img check {}`", image.path.display()))
+        })?;
+        let mut view = View::new(image.target.clone(), socket, image.target.to_string());
+        view.changed = bitmap.map(|bitmap| format!("qemu:dirty-bitmap:{bitmap}"));
+        Ok(view)
+    }
+
+    /// Whether the VM was off until now and nobody has written its images. `run` is the number of its run now.
+    pub(super) async fn is_held(&self, host: &Host, run: Option<u64>) -> bool {
+        let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
+        let is_still = match self.seen.domain.run {
+            None => state.is_ok_and(|state| state.trim() == "shut off"),
+            Some(_) => state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.written_to.clone()).await,
+        };
+        is_still && run == Some(self.stamps.run) && self.stamps.hold().await
+    }
+
+    /// Ends it, and has the first mark remembered where there is one. Whether the instant held until now.
+    pub(in crate::libvirt) async fn end(
+        mut self,
+        host: &Host,
+        run: Option<u64>,
+        marks: Option<(Mark, Option<Mark>)>,
+        untouched: &Untouched,
+    ) -> bool {
+        let held = self.is_held(host, run).await;
+        if let Some((mark, keep)) = marks.filter(|_| held) {
+            if self.quiet {
+                untouched.record(self.vm, mark, self.stamps.clone());
+            }
+            host.last_writes.add(self.vm, mark, keep);
+            self.share(host, mark, keep).await;
+        }
+        self.close(host).await;
+        held
+    }
+
+    /// No bitmap can be begun while a VM is off: `mark` shares that of the mark since which was read, which covers more.
+    async fn share(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
+        let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
+            return;
+        };
+        let own = Recorded { mark, shared: true, ..since };
+        let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
+        let kept: Vec<Recorded> = [&own].into_iter().chain(before).cloned().collect();
+        covered::save(host, self.vm, &own, std::mem::take(&mut self.written), &kept).await;
+        if let Err(failure) =
+            host.write_marks(self.vm, self.seen.persistent, self.seen.domain.run.is_some(), &kept).await
+        {
+            tracing::warn!(vm = %self.vm, %failure, "an instant is not remembered: the VM's disks will be compared");
+        }
+    }
+
+    async fn close(&mut self, host: &Host) {
+        for Server { mut child, armed, socket } in self.servers.drain(..) {
+            _ = child.kill().await;
+            host.guard.disarm(&armed);
+            _ = fs::remove_file(socket);
+        }
+        futures_util::future::join_all(self.helpers.drain(..).map(Helper::end)).await;
+    }
+}
+
+/// Whether the VM that was `seen` is read from its images.
+pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
+    seen.domain.run.is_none() || (seen.state.starts_with("paused") && is_let_go(written_to(found)).await)
+}
+
+/// [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) of a VM that is off.
+pub(super) async fn may_be_outdated(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<bool, Refusal> {
+    let replicas = host.private.join(REPLICAS);
+    let images: Vec<_> = found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
+    crate::aside::blocking(move || {
+        Ok(!is_stopped_for_lock(&replicas, vm) && !images.iter().all(|image| shared_storage::has(image)))
+    })
+    .await
+}
+
+fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {
+    found.iter().filter(|found| !found.read_only).map(|found| stored_in(&found.image.path).to_owned()).collect()
+}
+
+async fn is_let_go(images: Vec<PathBuf>) -> bool {
+    aside(move || !images.iter().any(|image| has_writer(image))).await.unwrap_or(false)
+}
+
+/// The disk `below`, read through the empty qcow2 image `front`.
+fn behind(front: &Path, below: &Value) -> Value {
+    let front = json!({ "driver": "file", "filename": front.to_string_lossy() });
+    json!({ "driver": "qcow2", "file": front, "backing": below })
+}
+
+/// Whether the server speaks. It listens already before it has opened the image and found the bitmap.
+async fn greets(socket: &Path) -> bool {
+    let mut greeting = [0; 8];
+    match UnixStream::connect(socket).await {
+        Ok(mut stream) => stream.read_exact(&mut greeting).await.is_ok(),
+        Err(_) => false,
+    }
+}
+
+/// Waits until the server speaks; else what it said.
+async fn answers(child: &mut Child, socket: &Path) -> Result<(), String> {
+    let until = Moment::now() + START;
+    while !greets(socket).await {
+        if let Ok(Some(_)) = child.try_wait() {
+            let mut said = String::new();
+            if let Some(errors) = &mut child.stderr {
+                _ = errors.read_to_string(&mut said).await;
+            }
+            return Err(said.trim().replace('\n', ": "));
+        }
+        if Moment::now() > until {
+            return Err(format!("{QEMU_NBD} does not answer within {} s", START.as_secs()));
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! Where QEMU keeps what a guest overwrites while its disks are read.
+//!
+//! QEMU copies the old data there before the guest's write is done, so a full file system under it stops the guest. No
+//! job begins without room, and each ends long before that is used up. The room is asked for again and again, rather
+//! than libvirt for a threshold of each disk: that notices what other programs write there as well.
+
+use std::fs::{self, Metadata, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landfall_proto::{Class, Refusal};
+
+use crate::vm_path::owner::PRIVATE;
+use crate::vm_path::{durable, unreadable};
+
+/// The room without which no job begins.
+const LEAST: u64 = 2 << 30;
+/// How often the room is checked while a job is open: in that time the fastest disks write a tenth of [`LEAST`].
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// The folder of the scratch files.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Scratch {
+    folder: PathBuf,
+}
+
+impl Scratch {
+    /// The folder in the VM path `path`. QEMU runs as a user of its own and must get there, so the folders on the way
+    /// can be entered by everybody, though not listed.
+    pub(in crate::libvirt) fn open(path: &Path) -> Result<Self, Refusal> {
+        let folder = path.join(PRIVATE).join("scratch");
+        let prepared = durable::create_folder(&folder).and_then(|()| {
+            let enter = |folder: &Path| fs::set_permissions(folder, Permissions::from_mode(0o711));
+            folder.ancestors().take(3).try_for_each(enter)
+        });
+        prepared.map_err(|error| unreadable(&folder.display().to_string(), &error))?;
+        Ok(Self { folder })
+    }
+
+    /// The file for `disk` of the instant `number`. No name is used twice: QEMU refuses a file that is there.
+    pub(in crate::libvirt) fn file(&self, number: u64, disk: &str) -> PathBuf {
+        self.folder.join(format!("{number}-{disk}"))
+    }
+
+    /// Removes every file that is not among `used`.
+    pub(in crate::libvirt) fn sweep(&self, used: &[PathBuf]) {
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            if !used.contains(&entry.path()) {
+                _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+
+    /// Free bytes there.
+    pub(in crate::libvirt) fn free(&self) -> Result<u64, Refusal> {
+        let room = rustix::fs::statvfs(&self.folder);
+        let room = room.map_err(|error| unreadable(&self.folder.display().to_string(), &error.into()))?;
+        Ok(room.f_bavail.saturating_mul(room.f_frsize))
+    }
+
+    /// The room at which a job that begins now is ended; refused where there is too little for one.
+    pub(in crate::libvirt) fn reserve(&self) -> Result<u64, Refusal> {
+        let free = self.free()?;
+        if free >= LEAST {
+            return Ok(free / 2);
+        }
+        let (shown, free, least) = (self.folder.display(), free >> 20, LEAST >> 20);
+        let message = format!("{shown} has {free} MiB free, but reading a running VM needs {least} MiB");
+        Err(Refusal::new(Class::Failed, "scratch_full", message)
+            .field("vm_service.path")
+            .remedy("free space on its file system, or enlarge it: replication then continues automatically"))
+    }
+
+    /// Refused where the user and group of QEMU, if any, cannot get to the folder.
+    pub(in crate::libvirt) fn check_reachable(&self, user: (u32, u32)) -> Result<(), Refusal> {
+        let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| !can_enter(&found, user));
+        let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };
+        let message = format!("QEMU's user (id {}) cannot enter {}", user.0, closed.display());
+        Err(Refusal::new(Class::Refused, "scratch_unreachable", message)
+            .field("vm_service.path")
+            .remedy(format!("let it through: `chmod o+x {}`", closed.display())))
+    }
+}
+
+fn can_enter(folder: &Metadata, (user, group): (u32, u32)) -> bool {
+    let bit = match (folder.uid() == user, folder.gid() == group) {
+        _ if user == 0 => return true,
+        (true, _) => 0o100,
+        (_, true) => 0o010,
+        _ => 0o001,
+    };
+    folder.mode() & bit != 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_qemu_cannot_enter_is_named_with_the_command() {
+        let root = tempfile::tempdir().unwrap();
+        fs::set_permissions(root.path(), Permissions::from_mode(0o755)).unwrap();
+        let closed = root.path().join("closed");
+        let scratch = Scratch::open(&closed.join("vms")).unwrap();
+        fs::set_permissions(&closed, Permissions::from_mode(0o700)).unwrap();
+        let qemu = (64055, 64055);
+        let refusal = scratch.check_reachable(qemu).unwrap_err();
+        assert_eq!(refusal.remedy, Some(format!("let it through: `chmod o+x {}`", closed.display())));
+        assert_eq!(scratch.check_reachable((0, 0)), Ok(()));
+        fs::set_permissions(&closed, Permissions::from_mode(0o701)).unwrap();
+        assert_eq!(scratch.check_reachable(qemu), Ok(()));
+    }
+
+    #[test]
+    fn only_files_that_no_job_uses_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let scratch = Scratch::open(root.path()).unwrap();
+        let (used, left) = (scratch.file(1, "vda"), scratch.file(2, "vda"));
+        fs::write(&used, "").unwrap();
+        fs::write(&left, "").unwrap();
+        scratch.sweep(std::slice::from_ref(&used));
+        assert!(used.exists() && !left.exists());
+    }
+}

@@ -1,0 +1,69 @@
+//! Where the servers of instants listen.
+
+use std::path::{Path, PathBuf};
+
+use landfall_proto::{Class, Refusal};
+
+use crate::libvirt::daemon::guard::SOCKET;
+use crate::libvirt::domain::Domain;
+use crate::libvirt::host::Host;
+
+/// The name and the path of the socket `number` of the QEMU that runs `domain`.
+pub(in crate::libvirt) fn socket(host: &Host, domain: &Domain, number: u64) -> Result<(String, PathBuf), Refusal> {
+    let name = socket_name(number);
+    let path = folder(&host.domains, &domain.name, domain.run.unwrap_or_default())?.join(&name);
+    Ok((name, path))
+}
+
+/// libvirt's folder for the run `run` of the VM `name`: it has that number and the beginning of the name. A power cut
+/// leaves the folders of other VMs behind, whose numbers are given again.
+fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
+    let prefix = format!("domain-{run}-");
+    let entries = std::fs::read_dir(domains).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let is_beginning = |short: &[u8]| name.as_bytes().starts_with(short);
+    let own =
+        entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
+    // The longest, because `web` begins `web2`.
+    own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
+        let message = format!("libvirt's folder of VM {name} is not in {}", domains.display());
+        Refusal::new(Class::Failed, "no_domain_folder", message)
+            .remedy("run the VM service as root, and on the host itself if it runs in a container")
+    })
+}
+
+/// The name of the socket `number`, in few characters: its path has at most 107, and libvirt leaves room for
+/// `monitor.sock`.
+pub(super) fn socket_name(number: u64) -> String {
+    const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+    let (mut rest, mut text) = (number, Vec::new());
+    while rest > 0 || text.is_empty() {
+        text.push(DIGITS[(rest % 36) as usize]);
+        rest /= 36;
+    }
+    text.reverse();
+    format!("{SOCKET}{}", String::from_utf8_lossy(&text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_socket_is_in_the_folder_of_this_vm_whatever_a_power_cut_has_left() {
+        let domains = tempfile::tempdir().unwrap();
+        for left in ["1-mail", "1-web", "1-web2", "1-web23", "12-web2", "1-a-name-of-more-than-"] {
+            std::fs::create_dir(domains.path().join(format!("domain-{left}"))).unwrap();
+        }
+        for (name, own) in [("web", "web"), ("web2", "web2"), ("a-name-of-more-than-twenty", "a-name-of-more-than-")] {
+            assert_eq!(folder(domains.path(), name, 1), Ok(domains.path().join(format!("domain-1-{own}"))));
+        }
+        assert_eq!(folder(domains.path(), "erp", 1).unwrap_err().code, "no_domain_folder");
+    }
+
+    #[test]
+    fn a_socket_is_named_as_shortly_as_the_monitor() {
+        assert_eq!([0, 35, 36].map(socket_name), ["lf-0", "lf-z", "lf-10"]);
+        let name = socket_name(2_800_000_000_000);
+        assert!(name.len() <= "monitor.sock".len(), "{name}");
+    }
+}

@@ -1,0 +1,63 @@
+//! One reader of a VM at a time. The next one waits: the present one may be a sender that has just been replaced.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Refusal};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// The VMs whose turn is taken.
+#[derive(Clone, Debug, Default)]
+pub(in crate::libvirt) struct Turns(watch::Sender<BTreeSet<VmId>>);
+
+/// The right to read a VM or change its bitmaps, until it is dropped.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Turn(Turns, VmId);
+
+impl Turns {
+    /// Waits at most `patience` for the turn of `vm`.
+    pub(in crate::libvirt) async fn take(&self, vm: VmId, patience: Duration) -> Result<Turn, Refusal> {
+        let mut taken = self.0.subscribe();
+        let mine = async {
+            while !self.0.send_if_modified(|taken| taken.insert(vm)) {
+                drop(taken.wait_for(|taken| !taken.contains(&vm)).await);
+            }
+            Turn(self.clone(), vm)
+        };
+        timeout(patience, mine).await.map_err(|_| {
+            Refusal::new(Class::Failed, "vm_frozen", format!("VM {vm} is being read already"))
+                .field("vm")
+                .remedy("wait until that has ended; it ends automatically")
+        })
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|taken| _ = taken.remove(&self.1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_next_reader_waits_for_its_turn_and_is_refused_only_without_patience() {
+        let (turns, [web, mail]) = (Turns::default(), [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number))));
+        let first = turns.take(web, Duration::ZERO).await.unwrap();
+        let _other = turns.take(mail, Duration::ZERO).await.unwrap();
+        assert_eq!(turns.take(web, Duration::ZERO).await.unwrap_err().code, "vm_frozen");
+        let mut second = pin!(turns.take(web, Duration::from_secs(3600)));
+        assert!(poll!(&mut second).is_pending());
+        drop(first);
+        let _second = second.await.unwrap();
+        assert!(turns.take(web, Duration::ZERO).await.is_err());
+    }
+}

@@ -1,0 +1,169 @@
+//! What libvirt knows of Landfall's bitmaps: nothing, but for as long as a job is open.
+//!
+//! A checkpoint that stays keeps operators from `virsh undefine` and from snapshots of a VM that is off, and backup
+//! programs refuse the VM. So a bitmap is declared as a checkpoint when a job needs it or when it is to be deleted.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::evidence::refuse_used;
+use landfall_replica::folder::old_images::with_neighbours;
+use landfall_replica::image::qemu;
+
+use super::marks::{OURS, Recorded};
+use super::memory::Memory;
+use crate::aside::blocking;
+use crate::libvirt::daemon::guard::{SOCKET, job_socket};
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::disks::layers;
+use crate::libvirt::disks::uses;
+use crate::libvirt::domain::Domain;
+use crate::libvirt::host::{Host, XmlFile};
+use crate::retired::REPLICAS;
+use crate::service::{Image, ImageFormat};
+use crate::xml::escaped;
+
+/// The most bitmaps that no mark names which are deleted from an image at a time: others wait for the VM meanwhile.
+const SWEEP_MAX: usize = 8;
+
+/// A bitmap: its name, and its disk.
+pub(in crate::libvirt) type Bitmap = (String, String);
+
+/// Landfall's among the checkpoints that `virsh checkpoint-list --name` prints.
+pub(in crate::libvirt) fn ours(listed: &str) -> Vec<String> {
+    listed.lines().map(str::trim).filter(|name| name.starts_with(OURS)).map(str::to_owned).collect()
+}
+
+/// The description by which libvirt knows the bitmaps `name` of these disks as a checkpoint.
+pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[String]) -> Result<XmlFile, Refusal> {
+    let (name, created) = (escaped(name), host.clock.wall().0 / 1000);
+    let disk = |target: &String| format!("<disk name='{}' checkpoint='bitmap' bitmap='{name}'/>", escaped(target));
+    let disks: String = disks.iter().map(disk).collect();
+    host.xml_file(format!(
+        "<domaincheckpoint><name>{name}</name><creationTime>{created}</creationTime><disks>{disks}</disks>\
+         </domaincheckpoint>"
+    ))
+    .await
+}
+
+/// The bitmaps of a VM that no mark among `kept` names: those of its `earlier` marks, and those that its images have
+/// from marks that were lost, as a transient VM's are whenever it stops.
+pub(in crate::libvirt) fn stale(found: &[DiskImage], earlier: &[Recorded], kept: &[Recorded]) -> BTreeSet<Bitmap> {
+    let is_stale = |name: &&String| kept.iter().all(|kept| kept.checkpoint != **name);
+    let mut stale = BTreeSet::new();
+    for found in found.iter().filter(|found| found.tracked) {
+        let target = found.image.target.to_string();
+        let marked = earlier.iter().filter(|mark| mark.disks.contains_key(&target)).map(|mark| &mark.checkpoint);
+        // Not those of backing files, which may be other VMs' too.
+        let stored = found.layers.iter().take(1).flat_map(|top| &top.bitmaps).map(|(name, _)| name);
+        let names = marked.chain(stored).filter(is_stale).take(SWEEP_MAX);
+        stale.extend(names.map(|name| (name.clone(), target.clone())));
+    }
+    stale
+}
+
+/// Commands for one `virsh`, and the files that they read.
+#[derive(Default)]
+pub(in crate::libvirt) struct Script {
+    commands: Vec<Vec<String>>,
+    files: Vec<XmlFile>,
+}
+
+impl Script {
+    /// Adds a command about `vm`.
+    pub(in crate::libvirt) fn add(&mut self, verb: &str, vm: VmId, more: &[&str]) {
+        self.commands.push([verb, &vm.to_string()].iter().chain(more).map(|word| (*word).to_owned()).collect());
+    }
+
+    /// Deletes bitmaps of a running VM. One by one: libvirt deletes none of a checkpoint's if one is missing, and a
+    /// killed QEMU has not saved its newest ones.
+    pub(in crate::libvirt) async fn delete(&mut self, host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) {
+        for (name, disk) in bitmaps {
+            // Without the file the bitmap stays, and is found in the image later.
+            let Ok(file) = redefinition(host, &name, &[disk]).await else { continue };
+            self.add("checkpoint-create", vm, &[&file.path(), "--redefine"]);
+            self.add("checkpoint-delete", vm, &[&name]);
+            self.files.push(file);
+        }
+    }
+
+    /// Runs all commands, whatever fails.
+    pub(in crate::libvirt) async fn run(self, virsh: &Virsh) -> Result<(), Failure> {
+        if self.commands.is_empty() {
+            return Ok(());
+        }
+        let words: Vec<Vec<&str>> = self.commands.iter().map(|one| one.iter().map(String::as_str).collect()).collect();
+        virsh.run_all(CHANGE, &words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await.map(drop)
+    }
+}
+
+async fn list(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failure> {
+    match virsh.run(ASK, &["checkpoint-list", id, "--name"]).await {
+        Err(failure) if failure.trouble == Trouble::NoDomain => Ok(Vec::new()),
+        listed => listed.map(|listed| ours(&listed)),
+    }
+}
+
+/// Has libvirt forget Landfall's checkpoints of `vm`; the bitmaps stay that its marks name. A job on another socket than
+/// `ended` is a newer service's, which does that itself.
+pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(), Failure> {
+    let id = vm.to_string();
+    // In this order: a job that has made one of these checkpoints is still open then, or has written its mark.
+    let names = list(virsh, &id).await?;
+    if names.is_empty() || job_socket(virsh, vm).await?.is_some_and(|open| open.starts_with(SOCKET) && open != ended) {
+        return Ok(());
+    }
+    let marks = Domain::parse(&virsh.run(ASK, &["dumpxml", &id]).await?).map(|domain| domain.marks).unwrap_or_default();
+    let mut script = Script::default();
+    for name in &names {
+        if marks.iter().all(|mark| mark.checkpoint != *name) {
+            script.add("checkpoint-delete", vm, &[name]);
+        }
+        // Also if that has failed: the VM is off, or the bitmap is gone.
+        script.add("checkpoint-delete", vm, &[name, "--metadata"]);
+    }
+    match script.run(virsh).await {
+        Err(failure) if list(virsh, &id).await?.iter().any(|left| names.contains(left)) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+/// Removes Landfall's bitmaps from an image that no QEMU has open. Blocks.
+pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
+    let top = layers::chain(&image.path, image.format == ImageFormat::Qcow2).into_iter().next().unwrap_or_default();
+    top.bitmaps.iter().try_for_each(|(name, _)| qemu::change(&["bitmap", "--remove", "-f", "qcow2"], &image.path, name))
+}
+
+/// Deletes all marks and bitmaps of a VM.
+pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
+    let seen = host.query(vm).await?;
+    let found: Vec<DiskImage> = host.images(&seen.domain).await.into_iter().flatten().collect();
+    let runs = seen.domain.run.is_some();
+    host.last_writes.forget(vm);
+    if runs {
+        Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
+        let mut script = Script::default();
+        script.delete(host, vm, stale(&found, &seen.domain.marks, &[])).await;
+        if let Err(failure) = script.run(&host.virsh).await {
+            tracing::info!(%vm, %failure, "a bitmap was not deleted");
+        }
+    } else {
+        // libvirt removes bitmaps only while the VM runs. QEMU's lock refuses an image that another host has open.
+        let images: Vec<Image> = found.into_iter().filter(|found| found.tracked).map(|found| found.image).collect();
+        let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
+        blocking(move || {
+            // A template keeps its bitmaps: nobody writes the base of another image.
+            let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
+            images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
+        })
+        .await?;
+    }
+    if runs || !seen.domain.marks.is_empty() {
+        host.write_marks(vm, seen.persistent, runs, &[]).await?;
+    }
+    super::covered::forget(host, vm);
+    Ok(withdraw(&host.virsh, vm, "").await?)
+}

@@ -1,0 +1,90 @@
+//! Whether a VM's backup job has lasted until its guest ended, as the order of libvirt's events tells.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// How long an event may come after the list that shows it.
+const LATE: Duration = Duration::from_secs(3);
+
+/// How far a VM has got whose events were all in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Runs,
+    GuestEnded,
+    Stopped,
+}
+
+/// The VMs that are watched. One that is missing has not ended in order.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct Endings(watch::Sender<BTreeMap<VmId, Stage>>);
+
+impl Endings {
+    /// The job of `vm` is open.
+    pub(in crate::libvirt) fn watch(&self, vm: VmId) {
+        self.0.send_modify(|all| _ = all.insert(vm, Stage::Runs));
+    }
+
+    pub(in crate::libvirt) fn forget(&self, vm: VmId) {
+        self.0.send_modify(|all| _ = all.remove(&vm));
+    }
+
+    /// Events may have been missed.
+    pub(in crate::libvirt) fn forget_all(&self) {
+        self.0.send_modify(BTreeMap::clear);
+    }
+
+    /// Takes in an event of `vm`: its kind, and what it says.
+    pub(in crate::libvirt) fn event(&self, vm: VmId, kind: &str, says: &str) {
+        self.0.send_if_modified(|all| {
+            let Some(stage) = all.remove(&vm) else { return false };
+            let next = match (stage, kind, says.split(' ').next().unwrap_or_default()) {
+                (Stage::Runs, "job-completed", _) | (Stage::Runs, "block-job", "Backup") => None,
+                (Stage::Runs, "lifecycle", "Shutdown") => Some(Stage::GuestEnded),
+                (Stage::GuestEnded, "lifecycle", "Stopped") => Some(Stage::Stopped),
+                (Stage::Runs, "lifecycle", "Stopped") | (_, "lifecycle", "Started") => None,
+                (Stage::GuestEnded, "lifecycle", "Resumed") | (Stage::GuestEnded, "reboot", _) => None,
+                _ => Some(stage),
+            };
+            all.extend(next.map(|next| (vm, next)));
+            true
+        });
+    }
+
+    /// Whether the guest of `vm` has ended before its job, and the VM has stayed off since.
+    pub(super) async fn was_orderly(&self, vm: VmId) -> bool {
+        let mut all = self.0.subscribe();
+        let decided = all.wait_for(|all| all.get(&vm).is_none_or(|stage| *stage == Stage::Stopped));
+        timeout(LATE, decided).await.is_ok_and(|all| all.is_ok_and(|all| all.contains_key(&vm)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_guest_that_ends_before_its_job_and_stays_off_has_ended_in_order() {
+        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
+        let [ended, stopped, started] =
+            ["Shutdown Finished", "Stopped Shutdown", "Started Booted"].map(|says| ("lifecycle", says));
+        let [completed, canceled] = [("job-completed", ""), ("block-job", "Backup for /dev/vg/db canceled")];
+        for (events, is_orderly) in [
+            (vec![ended, completed, stopped], true),
+            (vec![("lifecycle", "Resumed Unpaused"), ended, canceled, stopped, completed], true),
+            (vec![completed, ended, stopped], false),
+            (vec![canceled, ended, stopped], false),
+            (vec![stopped], false),
+            (vec![ended], false),
+            (vec![ended, stopped, started, ended, stopped], false),
+        ] {
+            let endings = Endings::default();
+            endings.watch(vm);
+            events.iter().for_each(|(kind, says)| endings.event(vm, kind, says));
+            assert_eq!(endings.was_orderly(vm).await, is_orderly, "{events:?}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Instants that are remembered with the VM: each is a bitmap in its images, named by a mark in the domain's metadata.
+//!
+//! An external snapshot continues a bitmap in the new image, where it lacks the earlier writes. Nothing in an image tells
+//! such a continuation from a whole bitmap, and `blockpull` or `qemu-img convert` leave it alone. So a mark names the files
+//! that each disk had, and [`Recorded::layers`] trusts a bitmap only if its beginning is still among them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landfall_proto::id::Root;
+use roxmltree::Node;
+
+use crate::instant::Mark;
+use crate::libvirt::disks::image::DiskImage;
+use crate::xml::escaped;
+
+/// The namespace of the marks, and the key by which `virsh metadata` finds them.
+pub(in crate::libvirt) const MARKS: &str = "urn:landfall:marks";
+/// How the names of Landfall's bitmaps and checkpoints begin.
+pub(in crate::libvirt) const OURS: &str = "landfall-";
+
+/// An instant that is remembered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::libvirt) struct Recorded {
+    /// Its name for the agent.
+    pub mark: Mark,
+    /// The name of the bitmaps that cover what was written since.
+    pub checkpoint: String,
+    /// The disks that have one, each with its layers at the time, top first. Version 0.1.0 recorded no layers.
+    pub disks: BTreeMap<String, Vec<String>>,
+    /// The disks that have one in QEMU's memory instead.
+    pub in_memory: BTreeSet<String>,
+    /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
+    pub shared: bool,
+    /// When the images were last written before the mark: see [`crate::libvirt::reading::idle::stamp`].
+    pub stamp: Option<String>,
+}
+
+impl Recorded {
+    /// Over how many layers from the top the bitmap of a disk is spread; `None` unless it is certain that those cover
+    /// every write since. The top layer's own bitmap is still to be checked: only QEMU knows it while the VM runs.
+    ///
+    /// `watched`: the VM has run under this service's eyes since, and nothing was pulled. Only then is a commit trusted,
+    /// because it merges a continuation whose beginning is lost as if that were whole.
+    pub(in crate::libvirt) fn layers(&self, found: &DiskImage, watched: bool) -> Option<usize> {
+        let then = self.disks.get(found.image.target.as_str()).filter(|_| found.tracked)?;
+        let lowest = found.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
+        let (top, below) = found.layers.get(..=lowest)?.split_first()?;
+        // QEMU cannot merge bitmaps of different sizes.
+        let is_whole =
+            below.iter().all(|layer| layer.bitmap(&self.checkpoint) == Some(true) && layer.bytes == top.bytes);
+        let now: Vec<&String> = found.layers[lowest..].iter().map(|layer| &layer.id).collect();
+        let is_same = now.iter().copied().eq(then);
+        let is_committed = watched && now.iter().all(|layer| then.contains(layer));
+        (is_whole && (is_same || is_committed)).then_some(lowest + 1)
+    }
+}
+
+/// The marks of the domain `root`.
+pub(in crate::libvirt) fn read(root: Node<'_, '_>) -> Vec<Recorded> {
+    let metadata = root.children().filter(|node| node.has_tag_name("metadata")).flat_map(|node| node.children());
+    let marks = metadata.filter(|node| node.has_tag_name((MARKS, "marks"))).flat_map(|node| node.children());
+    // libvirt gives the children the namespace of the marks.
+    marks.filter(|node| node.tag_name().name() == "mark").filter_map(recorded).collect()
+}
+
+fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
+    let checkpoint = node.attribute("checkpoint").filter(|name| name.starts_with(OURS))?.to_owned();
+    let mut layers = node.attribute("layers").unwrap_or_default().split_whitespace();
+    let disk = |target: &str| {
+        (target.to_owned(), layers.next().into_iter().flat_map(|ids| ids.split(',')).map(str::to_owned).collect())
+    };
+    let (disks, shared) =
+        (node.attribute("disks")?.split_whitespace().map(disk).collect(), node.has_attribute("shared"));
+    let stamp = node.attribute("stamp").map(str::to_owned);
+    let in_memory = node.attribute("memory").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
+    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, in_memory, shared, stamp })
+}
+
+fn mark(hex: &str) -> Option<Mark> {
+    let mut bytes = [0; 32];
+    if hex.len() != 2 * bytes.len() || !hex.is_ascii() {
+        return None;
+    }
+    for (number, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&hex[2 * number..2 * number + 2], 16).ok()?;
+    }
+    Some(Mark(Root(bytes)))
+}
+
+/// The marks as `virsh metadata --set` takes them.
+pub(in crate::libvirt) fn written(marks: &[Recorded]) -> String {
+    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, in_memory, shared, stamp }| {
+        let (targets, layers): (Vec<&str>, Vec<String>) =
+            disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
+        let [checkpoint, targets, layers] =
+            [checkpoint, &targets.join(" "), &layers.join(" ")].map(|text| escaped(text));
+        let shared = if *shared { " shared='yes'" } else { "" };
+        let stamp = stamp.as_ref().map(|stamp| format!(" stamp='{}'", escaped(stamp))).unwrap_or_default();
+        let memory = Vec::from_iter(in_memory.iter().map(String::as_str)).join(" ");
+        let memory = if memory.is_empty() { memory } else { format!(" memory='{}'", escaped(&memory)) };
+        let content = mark.0;
+        format!(
+            "<mark content='{content}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'\
+             {memory}{shared}{stamp}/>"
+        )
+    });
+    format!("<marks>{}</marks>", each.collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use roxmltree::Document;
+
+    use super::*;
+
+    #[test]
+    fn marks_read_back_as_they_were_written() {
+        let disks = [("vda", vec!["a1".to_owned(), "a0".to_owned()]), ("vdb", vec!["b0".to_owned()])];
+        let first = Recorded {
+            mark: Mark(Root([0xa5; 32])),
+            checkpoint: "landfall-r1-7".to_owned(),
+            disks: disks.map(|(target, layers)| (target.to_owned(), layers)).into(),
+            in_memory: ["vdc".to_owned(), "vdd".to_owned()].into(),
+            shared: true,
+            stamp: Some("17 4".to_owned()),
+        };
+        let checkpoint = "landfall-r2-9".to_owned();
+        let marks = [
+            first,
+            Recorded {
+                mark: Mark(Root([1; 32])),
+                checkpoint,
+                disks: BTreeMap::new(),
+                in_memory: BTreeSet::new(),
+                shared: false,
+                stamp: None,
+            },
+        ];
+        // The prefix is libvirt's: it puts the key in front of what it was given.
+        let inner = written(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
+        let inner = inner.replace("</marks>", "</l:marks>").replace("<mark ", "<l:mark ");
+        let domain = format!("<domain><metadata>{inner}</metadata></domain>");
+        let document = Document::parse(&domain).unwrap();
+        assert_eq!(read(document.root_element()), marks);
+        for wrong in ["a5a5", "checkpoint='landfall-r1-7'"] {
+            let damaged = domain.replace(wrong, "checkpoint='--all'");
+            if let Ok(document) = Document::parse(&damaged) {
+                assert!(read(document.root_element()).len() < 2, "{damaged}");
+            }
+        }
+    }
+
+    #[test]
+    fn text_stays_text_in_xml() {
+        let text = "a&b <c> 'd' \"e\"";
+        let xml = format!("<a b='{0}'>{0}</a>", escaped(text));
+        let document = Document::parse(&xml).unwrap();
+        assert_eq!(document.root_element().text(), Some(text));
+        assert_eq!(document.root_element().attribute("b"), Some(text));
+    }
+}

@@ -1,0 +1,218 @@
+//! Bitmaps in QEMU's memory, for disks whose images cannot store one.
+//!
+//! A bitmap is begun before its instant and never disabled, so it covers more than all writes since. It hangs on the node
+//! of QEMU that the guest writes to, and ends with that: a stop, a migration or a copy leaves none, and the disk is compared.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landfall_proto::id::VmId;
+use roxmltree::Document;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::marks::{OURS, Recorded};
+use crate::libvirt::daemon::monitor;
+use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
+use crate::libvirt::disks::image::DiskImage;
+use crate::libvirt::domain::Domain;
+
+/// The bytes that one bit stands for, on disks up to 1 TiB.
+const GRAIN: u64 = 4096;
+/// The most bits of a bitmap: 32 MiB.
+const BITS_MAX: u64 = 1 << 28;
+
+/// A node of QEMU's graph of disks.
+#[derive(Clone, Debug, Deserialize)]
+struct Node {
+    #[serde(rename = "node-name")]
+    name: String,
+    #[serde(rename = "dirty-bitmaps", default)]
+    bitmaps: Vec<Bitmap>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Bitmap {
+    #[serde(default)]
+    name: String,
+    /// The bytes that it marks.
+    count: u64,
+    recording: bool,
+    persistent: bool,
+}
+
+/// What QEMU had in its memory when an instant began.
+#[derive(Debug)]
+pub(in crate::libvirt) struct Memory {
+    vm: VmId,
+    nodes: Vec<Node>,
+    /// For each disk that is tracked here, its node and its size.
+    disks: BTreeMap<String, (String, u64)>,
+    /// The name of the bitmaps that the instant has begun.
+    own: Option<String>,
+}
+
+impl Memory {
+    /// Asks the QEMU of `domain`, if it has such disks or has had them. If it does not answer, nothing is known.
+    pub(in crate::libvirt) async fn look(
+        virsh: &Virsh,
+        domain: &Domain,
+        found: &[DiskImage],
+        is_allowed: bool,
+    ) -> Self {
+        let had_some = is_allowed && domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+        let mut nodes = Vec::new();
+        if had_some || found.iter().any(|found| found.in_memory) {
+            match named_nodes(virsh, domain.id).await {
+                Ok(named) => nodes = named,
+                Err(failure) => tracing::warn!(vm = %domain.name, %failure, "the writes to raw disks are not known"),
+            }
+        }
+        let disk = |found: &DiskImage| {
+            // libvirt leaves the node of the format out where that is raw, since 10.0.
+            let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", found.index.unwrap_or_default()));
+            let top = names.into_iter().find(|name| nodes.iter().any(|node| node.name == *name))?;
+            Some((found.image.target.to_string(), (top, found.image.bytes)))
+        };
+        let disks = found.iter().filter(|found| found.in_memory).filter_map(disk).collect();
+        Self { vm: domain.id, nodes, disks, own: None }
+    }
+
+    /// How many bytes of `disk` were written `since`, at most; `None` unless a bitmap covers all that time.
+    pub(in crate::libvirt) fn written(&self, disk: &str, since: &Recorded) -> Option<u64> {
+        let (top, _) = self.disks.get(disk).filter(|_| since.in_memory.contains(disk))?;
+        let bitmaps = self.nodes.iter().filter(|node| node.name == *top).flat_map(|node| &node.bitmaps);
+        bitmaps.filter(|found| found.name == since.checkpoint && found.recording).map(|found| found.count).next()
+    }
+
+    /// Begins the bitmaps `name`. Without them the instant is good all the same, and the next one compares.
+    pub(in crate::libvirt) async fn begin(&mut self, virsh: &Virsh, name: &str) {
+        let add = |(top, bytes): &(String, u64)| {
+            ("block-dirty-bitmap-add", json!({ "node": top, "name": name, "granularity": grain(*bytes) }))
+        };
+        match monitor::together(virsh, self.vm, self.disks.values().map(add).collect()).await {
+            Ok(()) => self.own = Some(name.to_owned()),
+            Err(failure) => tracing::warn!(vm = %self.vm, %failure, "the writes to raw disks are not recorded"),
+        }
+    }
+
+    /// Whether any disk can be tracked here.
+    pub(in crate::libvirt) fn is_used(&self) -> bool {
+        !self.disks.is_empty()
+    }
+
+    /// The disks whose bitmap was begun.
+    pub(in crate::libvirt) fn begun(&self) -> BTreeSet<String> {
+        self.own.iter().flat_map(|_| self.disks.keys().cloned()).collect()
+    }
+
+    /// Has the server of the open job show each disk a second time, with a copy of the bitmap of `since` under the name
+    /// `shown`. Gives the names of these exports by disk. Copies and exports end with the job.
+    pub(in crate::libvirt) async fn export(
+        &self,
+        virsh: &Virsh,
+        since: &Recorded,
+        shown: &str,
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let mut exports = BTreeMap::new();
+        if self.disks.keys().all(|disk| self.written(disk, since).is_none()) {
+            return Ok(exports);
+        }
+        for (disk, scratch) in scratch_nodes(virsh, self.vm).await? {
+            let Some((top, bytes)) = self.disks.get(&disk).filter(|_| self.written(&disk, since).is_some()) else {
+                continue;
+            };
+            let add = json!({ "node": scratch, "name": shown, "granularity": grain(*bytes), "disabled": true });
+            let copy = vec![("block-dirty-bitmap-add", add), merge(top, &since.checkpoint, &scratch, shown)];
+            monitor::together(virsh, self.vm, copy).await?;
+            let name = format!("{OURS}{disk}");
+            let export = json!({ "type": "nbd", "id": name, "name": name, "node-name": scratch, "bitmaps": [shown] });
+            monitor::run(virsh, self.vm, "block-export-add", export).await?;
+            exports.insert(disk, name);
+        }
+        Ok(exports)
+    }
+
+    /// Adds the bitmaps of all `marks` to the bitmap `name` in each scratch file of the open job.
+    pub(in crate::libvirt) async fn save(&self, virsh: &Virsh, marks: &[Recorded], name: &str) -> Result<(), Failure> {
+        let scratch = scratch_nodes(virsh, self.vm).await?;
+        let both = scratch.iter().filter_map(|(disk, scratch)| Some((&self.disks.get(disk)?.0, scratch)));
+        let merges: Vec<_> = both
+            .flat_map(|(top, scratch)| marks.iter().map(move |mark| merge(top, &mark.checkpoint, scratch, name)))
+            .collect();
+        monitor::together(virsh, self.vm, merges).await
+    }
+
+    /// Landfall's bitmaps that no mark among `kept` names, each with its node.
+    pub(in crate::libvirt) fn stale(&self, kept: &[Recorded]) -> Vec<(&str, &str)> {
+        let found = self.nodes.iter().flat_map(|node| {
+            let ours = node.bitmaps.iter().filter(|found| !found.persistent && found.name.starts_with(OURS));
+            ours.map(|found| (node.name.as_str(), found.name.as_str()))
+        });
+        let own = self.own.iter().flat_map(|own| self.disks.values().map(move |(top, _)| (top.as_str(), own.as_str())));
+        found.chain(own).filter(|(_, name)| kept.iter().all(|kept| kept.checkpoint != *name)).collect()
+    }
+
+    /// Removes them. Whether none is left: else the next instant finds them.
+    pub(in crate::libvirt) async fn sweep(&self, virsh: &Virsh, kept: &[Recorded]) -> bool {
+        let stale = self.stale(kept).into_iter();
+        let removals: Vec<_> =
+            stale.map(|(node, name)| ("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))).collect();
+        removals.is_empty() || monitor::together(virsh, self.vm, removals).await.is_ok()
+    }
+}
+
+/// Removes the bitmaps `name` of `vm` unless a mark names them. Fails only if it is worth another try.
+pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &str) -> Result<(), Failure> {
+    let removed = async {
+        let xml = virsh.run(ASK, &["dumpxml", &vm.to_string()]).await?;
+        if Domain::parse(&xml).is_ok_and(|domain| domain.marks.iter().any(|mark| mark.checkpoint == name)) {
+            return Ok(());
+        }
+        for node in named_nodes(virsh, vm).await? {
+            if node.bitmaps.iter().any(|found| found.name == name && !found.persistent) {
+                monitor::run(virsh, vm, "block-dirty-bitmap-remove", json!({ "node": node.name, "name": name }))
+                    .await?;
+            }
+        }
+        Ok(())
+    };
+    match removed.await {
+        Err(failure @ Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+fn merge(node: &str, bitmap: &str, into_node: &str, into: &str) -> (&'static str, Value) {
+    let from = json!({ "node": node, "name": bitmap });
+    ("block-dirty-bitmap-merge", json!({ "node": into_node, "target": into, "bitmaps": [from] }))
+}
+
+fn grain(bytes: u64) -> u64 {
+    bytes.div_ceil(BITS_MAX).next_power_of_two().max(GRAIN)
+}
+
+async fn named_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<Node>, Failure> {
+    let nodes = monitor::run(virsh, vm, "query-named-block-nodes", json!({ "flat": true })).await?;
+    serde_json::from_value(nodes).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })
+}
+
+/// The node of each disk's scratch file in the open job. It shows the disk as it was at the instant.
+async fn scratch_nodes(virsh: &Virsh, vm: VmId) -> Result<BTreeMap<String, String>, Failure> {
+    let xml = virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await?;
+    let job = Document::parse(&xml).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })?;
+    let disks = job.descendants().filter(|node| node.has_tag_name("disk") && node.attribute("backup") == Some("yes"));
+    let named = disks
+        .map(|disk| Some((disk.attribute("name")?.to_owned(), format!("libvirt-{}-format", disk.attribute("index")?))));
+    let unnamed = || Failure { trouble: Trouble::Other, said: "libvirt does not number the scratch files".to_owned() };
+    named.collect::<Option<_>>().ok_or_else(unnamed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bitmap_takes_no_more_than_32_mib_whatever_the_disk() {
+        assert_eq!([1 << 20, 1 << 40, (1 << 40) + 512, 64 << 40].map(grain), [4096, 4096, 8192, 256 << 10]);
+    }
+}
