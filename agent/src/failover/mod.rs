@@ -3,33 +3,14 @@
 //! A command only commits a request. At every node, this task polls the committed state and does what is missing, one
 //! VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
 //!
-//! - `runs`: the holder makes images, registers a VM and starts it;
-//! - `taking_back`: the end of a failover that is cancelled;
-//! - `images`: what a run begins with, made of a point that is whole;
-//! - `homecoming`: the VM's own images instead, if it comes home with its site;
-//! - `moving_in`: the same for a VM that was failed over to its home;
-//! - `restoring`: a VM gets an older state in its own images, without leaving;
-//! - `own_disks`: which of its disks those are, for the plan and for the run;
-//! - `new_images`: standalone images for its disks that have no usable one there;
-//! - `volumes`: old disks that other nodes can reach, or only the VM service;
-//! - `ending`, `branches`: removing the files of runs and branches, on evidence;
-//! - `bars`: the marks that keep VMs from starting end with their owners;
-//! - `drill_network`: what connects the tests of a drill;
-//! - `unwanted`: every node ends what is left of tests that nobody wants any more;
-//! - `network`, `seed_image`: what its adapters have, and how the guest gets it;
-//! - `given_up`: a node that was given up stops what it still runs;
-//! - `departing`: the node that sends a VM stops it, releases it and offers it to the other cluster;
-//! - `kept`: the other copies list what a completed failover has left;
-//! - `obstacles`: every node looks for what keeps a replica from running there, on quiet days too;
-//! - `rehearsal`: what a failover would change in a VM, for the plans of both sites;
-//! - `terms`: how much of a VM's definition counts at this site;
-//! - `there`: whether the VM runs at the other cluster, or could;
-//! - `locks`: every node bars a VM that it may not start;
-//! - `strays`: every node deals with what it has of a VM that the records have elsewhere;
-//! - `reversing` and `returning`: the two halves of a reversal, where the VM runs and where its old disks are;
-//! - `rights`: after `cluster recover`, what this cluster does not know of itself;
-//! - `divergence`: each cluster notifies the other of a branch, and carries out what was decided;
-//! - `old_copies`: a site that the VM no longer replicates with is notified as well.
+//! | folder | what happens there |
+//! |---|---|
+//! | `running` | a replica runs as a VM, for a test or for good, and that is ended again |
+//! | `leaving` | a planned failover stops a VM, and hands it to the other site |
+//! | `reversal` | the replication goes the other way after a failover |
+//! | `own_disks` | a failback or a restore writes into a VM's own images |
+//! | `two_versions` | both sites have a version of a VM, and one is chosen |
+//! | `hosts` | every host bars the VMs that it may not run |
 //!
 //! The other cluster's requests are answered in `vms::peer`.
 //!
@@ -49,46 +30,20 @@
 //! Files are removed only on evidence (`landfall_replica::evidence`): those of a test that has ended, of a branch whose
 //! date has come or that an operator discards, and of a run whose VM has left, if a point has exactly their content.
 
-mod bars;
-pub mod branches;
-
-mod departing;
-pub(crate) mod divergence;
-mod drill_network;
-mod ending;
-mod given_up;
-mod homecoming;
-mod images;
-mod kept;
-mod locks;
-mod moving_in;
-mod network;
-mod new_images;
-mod obstacles;
-mod old_copies;
+mod hosts;
+pub mod leaving;
 mod own_disks;
-pub mod rehearsal;
-mod restoring;
-mod returning;
-mod reversing;
-pub mod rights;
-mod runs;
-mod seed_image;
-mod strays;
-mod taking_back;
-mod terms;
-pub mod there;
-mod unwanted;
-mod volumes;
-mod writing_home;
+mod reversal;
+pub mod running;
+pub mod two_versions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use returning::last_written;
-pub(crate) use reversing::ask_to_keep;
-pub use runs::test_vm;
+pub(crate) use reversal::where_it_ran::last_written;
+pub(crate) use reversal::where_it_runs::ask_to_keep;
+pub use running::runs::test_vm;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
@@ -126,12 +81,12 @@ pub struct Failover {
     /// Completed failovers elsewhere whose point alone is listed here, too.
     kept: Arc<Mutex<BTreeSet<PromotionId>>>,
     turns: Arc<Semaphore>,
-    locks: locks::Locks,
-    strays: strays::Strays,
-    telling: divergence::Telling,
-    homecomings: homecoming::Homecomings,
+    locks: hosts::locks::Locks,
+    strays: hosts::strays::Strays,
+    telling: two_versions::divergence::Telling,
+    homecomings: own_disks::failback::Homecomings,
     /// The test networks of drills.
-    pub test_networks: drill_network::TestNetworks,
+    pub test_networks: running::drill_network::TestNetworks,
 }
 
 impl Failover {
@@ -155,7 +110,7 @@ impl Failover {
             () = self.sweep_folders() => {}
             () = self.watch_bars() => {}
             () = self.bar_replicas() => {}
-            () = old_copies::notify(&self.node) => {}
+            () = two_versions::old_copies::notify(&self.node) => {}
             () = self.reconcile() => {}
         }
     }
@@ -220,7 +175,7 @@ impl Failover {
     /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".
     async fn in_turn(&self, what: &str, call: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
         let _turn = self.turns.acquire().await;
-        tokio::time::timeout(SERVICE_DEADLINE, call).await.unwrap_or_else(|_| Err(runs::silent(what)))
+        tokio::time::timeout(SERVICE_DEADLINE, call).await.unwrap_or_else(|_| Err(running::runs::silent(what)))
     }
 
     fn step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {

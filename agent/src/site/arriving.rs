@@ -15,7 +15,7 @@ use super::large::{self, in_turns};
 use super::moving::{DEADLINE, related};
 use super::starting::{self, Selection};
 use crate::decide::failover::hosts::host_of_images;
-use crate::failover::rehearsal;
+use crate::failover::running::rehearsal;
 use crate::node::answers::fits;
 use crate::node::{sight, sightings};
 use crate::vms::parts::Parts;

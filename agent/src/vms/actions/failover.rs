@@ -22,7 +22,7 @@ use super::planned;
 use super::proofs::START_FIRST_SECONDS;
 use crate::decide::failover::loss;
 use crate::decide::vms::verb::{self, Choice, no_replica};
-use crate::failover::rehearsal;
+use crate::failover::running::rehearsal;
 use crate::node::question;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;

@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::failover::{obstacles, paused};
-use crate::failover::there::{There, ask_there};
+use crate::failover::leaving::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::{notes, question, sightings};
 use crate::send::left_out;

@@ -5,7 +5,7 @@ use landfall_proto::model::{PointName, Right, Side};
 use landfall_store::State;
 
 use crate::decide::vms::verb::Choice;
-use crate::failover::rights;
+use crate::failover::two_versions::rights;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest};

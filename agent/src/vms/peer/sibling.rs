@@ -13,7 +13,7 @@ use landfall_store::state::keep_what_runs_at;
 use super::release;
 use crate::decide::keep::placement::{self, PlacementRequest};
 use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
-use crate::failover::divergence::{obey, stands};
+use crate::failover::two_versions::divergence::{obey, stands};
 use crate::node::sight;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::absent;

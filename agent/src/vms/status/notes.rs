@@ -13,7 +13,7 @@ use landfall_vm::instant::Note;
 use landfall_vm::service::BOOT_FILES;
 
 use super::census::committed_names;
-use crate::failover::there::{There, ask_there};
+use crate::failover::leaving::there::{There, ask_there};
 use crate::node::Node;
 use crate::node::notes;
 

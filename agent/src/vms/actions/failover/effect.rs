@@ -9,8 +9,8 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::decide::failover::paused;
+use crate::failover::leaving::there::{There, ask_there};
 use crate::failover::test_vm;
-use crate::failover::there::{There, ask_there};
 use crate::node::peers::first_answer;
 use crate::node::question;
 use crate::vms::parts::Parts;

@@ -1,0 +1,180 @@
+//! Ends the marks that keep VMs from starting on this node once their owners have ended, and shows the others in `doctor`.
+//!
+//! | mark | its owner |
+//! |---|---|
+//! | a VM is locked | the VM's replication |
+//! | an image is half written | the stay of its VM at the other site, which a failback ends; or its restore |
+//! | another node writes a volume | the committed bar |
+//! | a disk is open for this agent | the run that brings its VM home |
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, PromotionId};
+use landfall_proto::refusal::quoted;
+use landfall_replica::evidence::refuse_used;
+use landfall_replica::folder::old_images::OldImages;
+use landfall_replica::image::{Image, durable};
+use landfall_store::State;
+use landfall_vm::instant::Note;
+use landfall_vm::service::{Terms, VmRole};
+use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
+
+use crate::failover::Failover;
+use crate::failover::own_disks::volumes::standing;
+use crate::failover::running::ending::uses;
+use crate::node::blocking::blocking;
+
+/// How often the VM service is asked for its marks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// What is added to the name of a half written file that nobody will complete.
+const ABANDONED: &str = ".half-written";
+
+/// Whether a failback can still complete the images that `vm` had when it `left_by` a failover.
+pub(in crate::failover) fn is_away(state: &State, vm: VmId, left_by: PromotionId) -> bool {
+    let vm = state.vm(vm);
+    let is_arriving =
+        vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
+    vm.replica.is_some() && vm.lineage == Some(left_by) && (vm.promotion.is_none() || is_arriving)
+}
+
+fn listed(images: &[Image]) -> String {
+    images.iter().map(|image| quoted(&image.path.to_string_lossy())).collect::<Vec<_>>().join(", ")
+}
+
+impl Failover {
+    /// Never ends.
+    pub(in crate::failover) async fn watch_bars(&self) {
+        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
+        loop {
+            rhythm.tick().await;
+            let (Ok(service), Some(vms)) = (self.node.vms.service(), self.node.vms.vms()) else { continue };
+            let Some(bars) = service.bars().await.ok().filter(|_| self.node.consensus.has_caught_up()) else {
+                continue;
+            };
+            let (state, mut notes) = (self.node.state(), BTreeMap::new());
+            for vm in bars.locked.into_iter().filter(|vm| state.vm(*vm).peer().is_none()) {
+                // This cluster may have forgotten that another one runs it, so a person decides about a VM that is here.
+                if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
+                    notes.insert(vm, stray_lock(vm));
+                } else {
+                    self.work(vm, |this| async move { this.end_lock(vm).await });
+                }
+            }
+            let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
+            for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, of_other(vm)?))) {
+                let answer = bar.answers.get(&self.node.me);
+                if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
+                    let volumes = bar.volumes.clone();
+                    self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
+                }
+            }
+            for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
+                self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
+            }
+            for vm in
+                bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !state.site.is_being_restored(*vm))
+            {
+                let Ok(old) = self.old_images(vm).await else { continue };
+                match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
+                    Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
+                    Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(vm, &images)),
+                    _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
+                }
+            }
+            *self.node.vms.bars.lock() = notes.into_values().collect();
+        }
+    }
+
+    /// The record of the images with which `vm` has left this node.
+    pub(in crate::failover) async fn old_images(&self, vm: VmId) -> Result<Option<OldImages>, Refusal> {
+        let folders = self.replicas.folders(vm);
+        blocking(move || Ok(folders.iter().find_map(|folder| OldImages::read(folder)))).await
+    }
+
+    async fn end_lock(&self, vm: VmId) -> Result<(), Refusal> {
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        if self.node.state().vm(vm).peer().is_none() {
+            self.set_lock(vm, false).await?;
+            let message = format!("VM {vm} is not replicated with this site any more, and may be started here again");
+            self.node.events.record(Happening::info("lock_ended", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
+    }
+
+    async fn end_reservation(&self, vm: VmId) -> Result<(), Refusal> {
+        self.node.proposer.commit(Command::Probe).await?;
+        if self.node.state().site.is_being_restored(vm) {
+            return Ok(());
+        }
+        if let Some(old) = self.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
+            if is_away(&self.node.state(), vm, old.left_by) {
+                return Ok(());
+            }
+            self.abandon_images(vm, old).await?;
+        }
+        match standing(&self.node.state(), vm) {
+            Some(bar) if bar.by != self.node.me => return Ok(()),
+            Some(bar) => self.commit_bar(vm, bar.left_by, &[]).await?,
+            None => {}
+        }
+        let nothing = Reservation { images: Vec::new(), terms: Terms::default() };
+        self.node.vms.service()?.reserve_images(vm, &nothing).await
+    }
+
+    /// Gives each half written file another name, so that no old definition starts from it.
+    async fn abandon_images(&self, vm: VmId, old: OldImages) -> Result<(), Refusal> {
+        // A VM that is home again and has such a path has been given a new image there.
+        let is_home = self.node.state().vm(vm).primary.is_some() || self.node.state().vm(vm).is_failed_over();
+        let uses = if is_home { uses(&self.node, vm).await } else { Ok(Vec::new()) };
+        let images = blocking(move || {
+            let mut images = old.unfinished();
+            images.retain(|image| refuse_used(&image.path, &uses, |_| true).is_ok());
+            for image in images.iter_mut().filter(|image| image.path.is_file()) {
+                let renamed = PathBuf::from(format!("{}{ABANDONED}", image.path.display()));
+                if !renamed.exists() {
+                    durable::rename(&image.path, &renamed)?;
+                    durable::sync_folder(durable::folder_of(&renamed))?;
+                    image.path = renamed;
+                }
+            }
+            old.forget().map(|()| images)
+        })
+        .await?;
+        if !images.is_empty() {
+            let message = format!(
+                "a failback of VM {vm} has left {} half written, and none will complete that: start nothing from there",
+                listed(&images)
+            );
+            self.node.events.record(Happening::warning("image_abandoned", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
+    }
+}
+
+fn half_written(vm: VmId, images: &[Image]) -> Note {
+    Note {
+        vm,
+        code: HALF_WRITTEN_CODE.to_owned(),
+        message: format!("a failback has left {} half written, so no VM starts from there", listed(images)),
+        remedy: "complete it: `landfall site failback`. If the other site is lost, `landfall site failover SITE` starts the VM \
+                 from its replica"
+            .to_owned(),
+    }
+}
+
+fn stray_lock(vm: VmId) -> Note {
+    Note {
+        vm,
+        code: STRAY_LOCK_CODE.to_owned(),
+        message: "it is still kept from starting, but this site knows of no other one that runs it".to_owned(),
+        remedy: format!(
+            "if no other site runs it, replicate it again, which frees it: `landfall vm enable {vm} --to SITE`"
+        ),
+    }
+}

@@ -1,0 +1,82 @@
+//! Ends the VM of a failover that was taken back while this node was considered lost for good.
+//!
+//! The VM is stopped, because it may run elsewhere again. Its writes are kept as a branch: they were considered lost,
+//! not unwanted.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::Command;
+use landfall_replica::folder::closing::End;
+use landfall_replica::folder::run::has_failovers;
+use landfall_replica::image::durable;
+use tokio::time::timeout;
+
+use crate::decide::failover::hosts::{Arrival, is_given_up};
+use crate::failover::running::ending::uses_of_others;
+use crate::failover::running::runs::silent;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::blocking::blocking;
+use landfall_api::events::Happening;
+use landfall_vm::service::{VmRole, VmState};
+
+/// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
+const STARTS: &str = "failovers";
+
+impl Failover {
+    /// Records that a failover is about to start `vm` on this node.
+    pub(in crate::failover) async fn record_life(&self, vm: VmId) -> Result<(), Refusal> {
+        let (folder, life) = (self.node.config.data_dir.join(STARTS), self.node.state().incarnation);
+        if life == 0 {
+            return Ok(());
+        }
+        blocking(move || {
+            std::fs::create_dir_all(&folder).map_err(|error| durable::fault("create", &folder, &error))?;
+            durable::replace(&folder.join(vm.to_string()), life.to_string().as_bytes())
+        })
+        .await
+    }
+
+    /// How the failed-over `vm` has come to this node.
+    async fn arrival(&self, vm: VmId) -> Result<Arrival, Refusal> {
+        let (file, life) = (self.node.config.data_dir.join(STARTS).join(vm.to_string()), self.node.state().incarnation);
+        let folders = self.replicas.folders(vm);
+        blocking(move || {
+            let started_in = std::fs::read_to_string(file).ok().and_then(|life| life.parse().ok()).unwrap_or(0);
+            let was_started_here = folders.iter().any(|folder| has_failovers(folder));
+            Ok(Arrival { was_started_here, may_be_forgotten: started_in != life })
+        })
+        .await
+    }
+
+    /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
+    pub(super) async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        // The list that led here may be older than the end of a failover that this node has taken back itself.
+        let listed = service.list().await?;
+        let Some(report) = listed.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver) else {
+            return Ok(());
+        };
+        let mut came = self.arrival(vm).await?;
+        // Ending a VM that is off loses nothing.
+        came.may_be_forgotten &= report.state == VmState::Running;
+        if !is_given_up(&self.node.state().vm(vm), self.node.me, came) {
+            return Ok(());
+        }
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        let Some(replica) = state.replicas.get(&vm).filter(|_| is_given_up(&state.vm(vm), self.node.me, came)) else {
+            return Ok(());
+        };
+        self.stop(service.as_ref(), vm).await?;
+        self.close_failovers(replica, End::GaveWay, uses_of_others(&self.node, vm).await).await?;
+        timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))?;
+        let message = format!(
+            "the failover of {} was cancelled while this node did not answer: the VM is off here, and what it wrote \
+             is kept as a branch",
+            replica.vm.name
+        );
+        self.node.events.record(Happening::warning("failover_given_up", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+}

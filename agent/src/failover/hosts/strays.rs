@@ -1,0 +1,145 @@
+//! What a node does with a VM that it has although the site's records have that VM elsewhere: a definition that a migration
+//! has left behind, an old copy that has started with its host, or a failed-over VM that was migrated here.
+//!
+//! A stray that runs is stopped only by a committed decision about that VM (R18). Otherwise `doctor` names it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, PromotionId};
+use landfall_store::State;
+use landfall_vm::instant::Note;
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
+use crate::failover::Failover;
+use crate::failover::running::runs::silent;
+
+/// When this agent has set the old definition of a VM aside.
+pub(in crate::failover) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
+
+fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
+    Note { vm, code: "old_copy".to_owned(), message, remedy }
+}
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_strays(&self, state: &State) {
+        let (me, mut notes) = (self.node.me, Vec::new());
+        for report in self.node.vms.vms().as_deref().into_iter().flatten() {
+            let (vm, record) = (report.vm.id, state.vm(report.vm.id));
+            let runs = report.state == VmState::Running;
+            let is_unsent = record.primary.is_some_and(|primary| primary.sender != Some(me));
+            match report.role {
+                VmRole::Primary if is_old_copy(&record, me) || (is_unsent && runs) => {
+                    if !runs || must_give_way(state, vm) {
+                        self.work(vm, |this| async move { this.end_old_copy(vm).await });
+                    }
+                    if held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm)) {
+                        notes.push(if runs { self.old_copy_runs(vm) } else { self.is_left_behind(vm) });
+                    }
+                }
+                VmRole::FailedOver
+                    if record.replica.is_some() && record.promotion.is_none_or(|one| one.holder != me) =>
+                {
+                    self.work(vm, |this| async move { this.give_way(vm).await });
+                    notes.extend(runs.then(|| self.runs_unrecorded(state, report)));
+                }
+                _ => {}
+            }
+        }
+        let mut set_aside = self.strays.lock();
+        let day = Duration::from_millis(self.node.config.testing.day_ms());
+        set_aside.retain(|vm, at| at.elapsed() < day && state.replicas.contains(vm));
+        notes.extend(set_aside.keys().map(|vm| self.was_set_aside(*vm)));
+        *self.node.vms.strays.lock() = notes;
+    }
+
+    /// Stops the VM if that is decided. Its definition goes too: once the VM is back, it would start from older disks.
+    async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
+        // A VM that a failover has started here is no old copy, even if somebody has defined it anew.
+        if let Some(id) = held_promotion(&self.node.state().vm(vm), self.node.me)
+            && self.was_started(vm, id).await?
+        {
+            return Ok(());
+        }
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let runs = self.node.vms.vm(vm).is_some_and(|one| one.role == VmRole::Primary && one.state == VmState::Running);
+        if runs && must_give_way(&self.node.state(), vm) {
+            self.set_lock(vm, true).await?;
+            // Not `shut_down`, after which it would start again if the failover were cancelled.
+            let service = self.node.vms.service()?;
+            timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+        }
+        self.set_old_copy_aside(vm).await
+    }
+
+    /// Does nothing unless this node has an old copy of `vm` that is off.
+    pub(in crate::failover) async fn set_old_copy_aside(&self, vm: VmId) -> Result<(), Refusal> {
+        if !is_old_copy(&self.node.state().vm(vm), self.node.me) {
+            return Ok(());
+        }
+        let service = self.node.vms.service()?;
+        let is_it = |one: &VmReport| one.vm.id == vm && one.role == VmRole::Primary && one.state == VmState::Stopped;
+        if !service.list().await?.iter().any(is_it) {
+            return Ok(());
+        }
+        // Not under the VM's own failover: the definition of that name is the one with which it comes home.
+        let name = PromotionId(self.node.outside.random.u128());
+        self.in_turn("set a VM aside", service.retire(vm, name)).await?;
+        self.strays.lock().insert(vm, Instant::now());
+        let message = format!(
+            "VM {vm} has left this site: its old definition on {} is set aside under the number {name}",
+            self.node.name
+        );
+        self.node.events.record(Happening::warning("old_copy", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    fn old_copy_runs(&self, vm: VmId) -> Note {
+        let message =
+            format!("an old copy of it runs on {}, although this site has no right to run it", self.node.name);
+        old_copy(vm, message, format!("save what you need of it, then stop it at this site: `landfall vm stop {vm}`"))
+    }
+
+    fn is_left_behind(&self, vm: VmId) -> Note {
+        let host = &self.node.name;
+        let remedy =
+            format!("Landfall sets it aside; if this finding lasts, remove it on {host}: `virsh undefine {vm}`");
+        old_copy(vm, format!("{host} still has an old definition of it, which must not start"), remedy)
+    }
+
+    fn was_set_aside(&self, vm: VmId) -> Note {
+        let host = &self.node.name;
+        let message =
+            format!("{host} still had an old definition of it, which is now barred and set aside; its images stay");
+        let remedy = format!(
+            "no action is needed, unless the VM has last run on {host} with disks of its own; this finding ends after a day"
+        );
+        old_copy(vm, message, remedy)
+    }
+
+    fn runs_unrecorded(&self, state: &State, report: &VmReport) -> Note {
+        let (vm, host) = (report.vm.id, &self.node.name);
+        let holder = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
+        let (message, remedy) = match holder.map(|member| &member.node) {
+            Some(holder) => (
+                format!("it runs on {host}, but its failover is on {holder}, and its disks lie in that host's storage"),
+                format!("leave {holder} running until the VM is protected again"),
+            ),
+            None => (
+                format!("it runs on {host} since a failover of which this site has no record"),
+                format!(
+                    "if its own site runs it, stop it here, which keeps what it wrote as a branch: `landfall vm stop {vm}`"
+                ),
+            ),
+        };
+        Note { vm, code: "runs_unrecorded".to_owned(), message, remedy }
+    }
+}

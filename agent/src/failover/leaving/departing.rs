@@ -1,0 +1,293 @@
+//! A planned failover at the node that sends the VM: off, last change set, release, hand over.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::VmRecord;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::there::{There, ask_there};
+use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_for};
+use crate::failover::running::runs::silent;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::blocking::blocking;
+use crate::node::peers;
+use crate::node::{question, sightings};
+use crate::send::left_out;
+use crate::send::record::Record;
+use landfall_api::events::Happening;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
+
+/// How often the VM service's list and the sender's figures are polled.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long one wait for the last change set may take before it restarts. The sender does the work, and continues
+/// meanwhile.
+const LAST_DEADLINE: Duration = Duration::from_secs(600);
+
+/// For so many minutes the last change set may fail. Then the failover is taken back, and the VM runs again.
+const FAULT_MINUTES: u64 = 5;
+
+/// How often the other cluster is asked what became of a VM that it has taken.
+const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
+
+fn not_acknowledged(primary: &Primary) -> Refusal {
+    let message = format!("the last change set of {} is not acknowledged yet", primary.vm.name);
+    Refusal::new(Class::Failed, "not_sent", message)
+        .field("vm")
+        .remedy("`landfall vm show VM` shows the reason; `landfall failover cancel VM` cancels the failover")
+}
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_departures(&self, state: &Arc<State>) {
+        for vm in state.failovers() {
+            let (Some(departure), Some(primary)) = (vm.departure, vm.primary) else { continue };
+            if primary.sender != Some(self.node.me) {
+                continue;
+            }
+            let (vm, departure, primary) = (vm.id, departure.clone(), primary.clone());
+            self.work(vm, |this| async move { this.depart(vm, departure, primary).await });
+        }
+    }
+
+    async fn depart(&self, vm: VmId, departure: Departure, primary: Primary) -> Result<(), Refusal> {
+        // Before anything else, in every state: this node may have come back with the VM.
+        self.set_lock(vm, true).await?;
+        match departure.state {
+            DepartureState::Preparing => match self.senders.refuse_paused(vm) {
+                Ok(()) => self.prepare(vm, &departure, &primary).await,
+                Err(paused) => self.give_up_departure(vm, &departure, paused).await,
+            },
+            state => {
+                let step = match state {
+                    DepartureState::Departed(_) => Step::Departed,
+                    DepartureState::Recalling(_) => Step::Recalling,
+                    _ => Step::Released,
+                };
+                self.step(vm, step, None);
+                self.stop_primary(vm).await?;
+                if matches!(state, DepartureState::Departed(_)) {
+                    let mut states = self.node.consensus.watch_state();
+                    let over = states.wait_for(|state| state.vm(vm).departure != Some(&departure));
+                    if timeout(CHECK_BACK_INTERVAL, over).await.is_ok() {
+                        return Ok(());
+                    }
+                }
+                self.ask(vm, &departure, &primary).await?;
+                match state {
+                    DepartureState::Departed(_) => self.look_there(&primary).await,
+                    _ => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Takes back a planned failover that cannot end, so that the VM does not stay off. A run takes all its VMs back.
+    async fn give_up_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
+        if self.node.state().site.run_of(vm).is_some() {
+            return Err(why);
+        }
+        self.commit(vm, FailoverStep::Recall { id: departure.id }).await?;
+        let message = format!("the planned failover of VM {vm} is cancelled, because {}", why.message);
+        self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    /// Refuses with what keeps the VM from running where it has gone, so that this cluster shows it, too.
+    async fn look_there(&self, primary: &Primary) -> Result<(), Refusal> {
+        match ask_there(&self.node, &self.node.state(), primary).await {
+            There::Kept(refusal) => Err(refusal),
+            There::Runs | There::Off | There::Untold | There::Silent => Ok(()),
+        }
+    }
+
+    /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
+    async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
+        self.step(vm, Step::Stopping, None);
+        // The plan checked this too, but perhaps at another node, and the VM may have changed since.
+        if let Some(obstacle) = self.obstacle_to_stop(&primary.vm).await? {
+            let remedy = obstacle.remedy.clone().unwrap_or_default();
+            return Err(obstacle.remedy(format!("cancel this failover: `landfall failover cancel {vm}`; {remedy}")));
+        }
+        if let Some(report) = self.node.vms.vm(vm) {
+            self.replicated_disks(&report)?;
+            if let Some(fault) = self.sender_fault(vm).filter(|_| report.state == VmState::Running) {
+                // It would be off for as long as that lasts.
+                self.senders.hurry(vm);
+                return Err(fault);
+            }
+        }
+        self.stop_primary(vm).await?;
+        let stopped = self.stopped(vm).await?;
+        if let Some(saved) = self.obstacle_to_stop(&primary.vm).await? {
+            // As `libvirt-guests` does when the host shuts down. The VM would move without what it has in its memory.
+            return self.give_up_departure(vm, departure, saved).await;
+        }
+        let disks = self.replicated_disks(&stopped)?;
+        self.step(vm, Step::Sending, None);
+        let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
+            Ok(Ok(point)) => point,
+            Ok(Err(lasting)) => return self.give_up_departure(vm, departure, lasting).await,
+            Err(_) => return Err(not_acknowledged(primary)),
+        };
+        let Some(point) = point else { return Ok(()) };
+        if is_held(&self.node.state(), vm) {
+            self.step(vm, Step::Held, None);
+            self.fault(vm, None);
+            let mut states = self.node.consensus.watch_state();
+            drop(states.wait_for(|state| !is_held(state, vm) || state.vm(vm).departure != Some(departure)).await);
+        }
+        if self.node.state().vm(vm).departure != Some(departure) {
+            return Ok(());
+        }
+        if self.stopped(vm).await?.run != stopped.run {
+            let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
+            return Err(Refusal::new(Class::Failed, "disks_changed", message).field("vm"));
+        }
+        self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
+        let message =
+            format!("the right to run {} is released to {} at point {}", primary.vm.name, primary.to, point.sequence);
+        self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    /// What `vm` would lose by a shutdown, or by a start from its disks alone.
+    pub(in crate::failover) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
+        Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
+    }
+
+    /// Waits for the point that has all `disks` of the `stopped` VM. `None` if that is not this node's to wait for any more.
+    /// Refused if the replication is paused, or keeps failing.
+    async fn last_point_of(
+        &self,
+        stopped: &VmReport,
+        departure: &Departure,
+        disks: &[DiskTarget],
+    ) -> Result<Option<PointName>, Refusal> {
+        let vm = stopped.vm.id;
+        let patience = Duration::from_millis(FAULT_MINUTES * self.node.config.testing.minute_ms());
+        let acknowledged = || self.senders.figures(vm).and_then(|figures| figures.acknowledged);
+        let before = acknowledged().map_or(0, |point| point.sequence);
+        let mut last_without_fault = Instant::now();
+        loop {
+            if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
+                return Ok(Some(PointName { sequence: point.sequence, root: point.root }));
+            }
+            self.senders.hurry(vm);
+            let off_since = self.senders.sender_folder(vm).off_since(stopped.run);
+            if let Some(point) = last_content(before, off_since, acknowledged().as_ref())
+                && self.has_all(vm, point, disks).await
+            {
+                return Ok(Some(point));
+            }
+            let state = self.node.state();
+            let is_sender = state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(self.node.me));
+            if state.vm(vm).departure != Some(departure) || !is_sender {
+                return Ok(None);
+            }
+            self.senders.refuse_paused(vm)?;
+            match self.sender_fault(vm) {
+                Some(fault) if last_without_fault.elapsed() >= patience => return Err(fault),
+                Some(_) => {}
+                None => last_without_fault = Instant::now(),
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn sender_fault(&self, vm: VmId) -> Option<Refusal> {
+        self.senders.figures(vm)?.fault
+    }
+
+    /// The guest's disks that are not excluded. Refused while one is not replicated at its full size: the VM would arrive
+    /// without it.
+    fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
+        let (state, vm) = (self.node.state(), report.vm.id);
+        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let is_due =
+            |disk: &&DiskSpec| is_disk_of_guest(disk.target.as_str()) && !primary.excluded.contains(&disk.target);
+        let is_sent = |disk: &DiskSpec| {
+            primary.vm.disks.iter().any(|sent| sent.target == disk.target && sent.bytes >= disk.bytes)
+        };
+        if let Some(reason) = self.senders.figures(vm).and_then(|figures| figures.reading.0.left_out) {
+            return Err(left_out::obstacle(primary, &reason));
+        }
+        let due = || report.vm.disks.iter().filter(is_due);
+        let Some(disk) = due().find(|disk| !is_sent(disk)) else {
+            return Ok(due().map(|disk| disk.target.clone()).collect());
+        };
+        let message =
+            format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
+        Err(Refusal::new(Class::Failed, "not_sent", message).field("vm").remedy(format!(
+            "the failover goes on once it is; `landfall vm show {vm}` shows why not, and `landfall failover cancel {vm}` \
+             takes it back"
+        )))
+    }
+
+    /// Whether `point` has all of `disks`. Points go on without an added disk until that is copied.
+    async fn has_all(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
+        let folder = self.senders.folder(vm);
+        let sent = blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await;
+        sent.ok().flatten().is_none_or(|sent| {
+            let is_in_point = sent.tip.sequence <= point.sequence || sent.tip.root == point.root;
+            is_in_point && disks.iter().all(|disk| sent.disks.iter().any(|(target, _)| target == disk))
+        })
+    }
+
+    pub(in crate::failover) async fn stop_primary(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.node.vms.vm(vm).is_none_or(|report| report.role != VmRole::Primary) {
+            return Ok(());
+        }
+        let service = self.node.vms.service()?;
+        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
+    }
+
+    /// The VM as its service reports it once it is off. Refused while another host runs it.
+    pub(in crate::failover) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
+        let service = self.node.vms.service()?;
+        let off = async {
+            loop {
+                let listed = service.list().await?;
+                let report = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+                match report {
+                    Some(report) if report.state == VmState::Stopped => return Ok(report),
+                    Some(_) => sleep(CHECK_INTERVAL).await,
+                    None => return Err(Refusal::not_found("vm", &vm.to_string()).remedy("it has left this node")),
+                }
+            }
+        };
+        let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
+            Err(Refusal::new(
+                Class::Failed,
+                "still_running",
+                "the VM does not stop, or another program writes to its disks",
+            ))
+        })?;
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
+    }
+
+    /// Asks the other cluster to take or decline the VM, and commits what it answers.
+    async fn ask(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let wish = wish_for(&VmRecord { departure: Some(departure), ..state.vm(vm) });
+        let (Some(wish), Some(point)) = (wish, departure.state.released()) else { return Ok(()) };
+        let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
+        let (id, order) = (departure.id, departure.order);
+        let answer = peers::first_answer(&self.node, peer, &question::release(vm, id, order, point, wish)).await??;
+        let Some(step) = learned(id, departure.state, answer) else { return Ok(()) };
+        let message = match &step {
+            FailoverStep::Departed { .. } => format!("{} has taken the right to run {}", primary.to, primary.vm.name),
+            _ => format!("{} has declined {}: it runs here again", primary.to, primary.vm.name),
+        };
+        self.commit(vm, step).await?;
+        self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+}

@@ -1,0 +1,182 @@
+//! A VM that comes home with its site runs from its own images again. Its holder writes the differences into them while
+//! the VM still runs at the other site, and the last ones just before the start.
+//!
+//! A disk without a usable image gets a new one. If that fails too, all of them run from the replica's folder, as after the
+//! commands for a single VM.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::site::Signs;
+use landfall_proto::model::{Command, PointName, PromotionId, Replica, RunStep, SiteChange};
+use landfall_proto::seam::Time;
+use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::export::PinnedPoint;
+use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
+use parking_lot::Mutex;
+
+use super::choice::regained;
+use super::writing::{Pass, Unwritten, run_ended};
+use crate::decide::site::run::moving_in::from_replica;
+use crate::failover::Failover;
+use crate::failover::running::runs::Wanted;
+use crate::node::blocking::blocking;
+use crate::node::sightings;
+
+/// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
+const REFRESH: Duration = Duration::from_secs(300);
+
+/// How far the images of each VM are.
+pub(in crate::failover) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>>;
+
+#[derive(Default)]
+pub(in crate::failover) struct Homecoming {
+    pub(in crate::failover) signs: Signs,
+    written_at: Option<Time>,
+    /// The point that the images hold: with it the next differences are known without reading them.
+    pub(in crate::failover) base: Option<PinnedPoint>,
+    /// Its volumes, which need not be hashed again while they are held.
+    pub(in crate::failover) volumes: Volumes,
+}
+
+/// The step of `vm` in a run that brings it here.
+pub(super) fn arriving(state: &State, vm: VmId) -> Option<RunStep> {
+    state.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
+}
+
+/// The branch that keeps what stood in for the excluded disks of a VM that comes home by the failover `id`. It needs
+/// another number than `id`, under which a cancel would keep that failover's own writes.
+fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
+    PromotionId(!id.0)
+}
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_homecomings(&self, state: &State) {
+        self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some() || state.site.is_being_restored(*vm));
+        let rows = state.site.active().flat_map(|(_, run)| &run.vms).filter(|row| arriving(state, row.vm).is_some());
+        for row in rows.filter(|row| matches!(row.progress.step, RunStep::Writing | RunStep::Prepared)) {
+            let Some(replica) = state.replicas.get(&row.vm).filter(|replica| replica.holder == self.node.me) else {
+                continue;
+            };
+            let is_fresh = |home: &Homecoming| {
+                home.signs.note.is_some()
+                    || home.written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
+            };
+            if !self.homecomings.lock().get(&row.vm).is_some_and(is_fresh) {
+                let replica = replica.clone();
+                self.work(row.vm, |this| async move { this.prepare_home(&replica).await });
+            }
+        }
+    }
+
+    /// What is known here of the own images of `vm`.
+    pub fn home_signs(&self, vm: VmId) -> Signs {
+        self.homecomings.lock().get(&vm).map(|home| home.signs.clone()).unwrap_or_default()
+    }
+
+    /// A restore of `vm` gets on. What has held it up is over once it is further than before.
+    pub(super) fn show_restored(&self, vm: VmId, percent: u8) {
+        let mut before = None;
+        self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));
+        if before < Some(percent) {
+            self.fault(vm, None);
+        }
+    }
+
+    pub(super) fn change_home(&self, vm: VmId, change: impl FnOnce(&mut Homecoming)) {
+        change(self.homecomings.lock().entry(vm).or_default());
+    }
+
+    async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
+        let vm = replica.vm.id;
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        let written = match self.refuse_moving_in(replica).await {
+            Ok(()) => self.write_home(replica, &Pass::Ahead).await,
+            Err(why) => Err(Unwritten::Refused(why)),
+        };
+        let note = match written {
+            Ok(_) => None,
+            Err(Unwritten::Refused(why)) => Some(from_replica(&why)),
+            Err(Unwritten::RunEnded) => {
+                self.homecomings.lock().remove(&vm);
+                return Ok(());
+            }
+        };
+        self.change_home(vm, |home| {
+            home.signs.written_percent = Some(100);
+            home.signs.note = note;
+            home.written_at = Some(self.node.outside.clock.now());
+        });
+        Ok(())
+    }
+
+    /// Decides once which disks of a run are the VM's own images, and writes the last differences into them.
+    pub(in crate::failover) async fn finish_home(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
+        let vm = run.replica.vm.id;
+        let own = match folder.own_disks()? {
+            None if !run.test && !folder.is_made() && !folder.is_of_branch() => {
+                self.decide_own_disks(run, folder).await?
+            }
+            decided => decided,
+        };
+        let Some(own) = own else { return Ok(()) };
+        // Earlier, this is the failover that the VM is about to leave for its own images.
+        if arriving(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
+            self.change_home(vm, |home| {
+                *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
+            });
+        }
+        if !own.excluded.is_empty() && self.node.state().level >= Level(5) {
+            let change = SiteChange::ExcludedAgain(Form, vm, run.id, own.excluded.clone());
+            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+        }
+        match self.old_images(vm).await?.filter(|_| own.disks.len() > own.excluded.len()) {
+            Some(old) => blocking(move || old.forget()).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn decide_own_disks(&self, run: &Wanted, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
+        let vm = run.replica.vm.id;
+        let point = folder.point().entry();
+        let mut own = OwnDisks::default();
+        if arriving(&self.node.state(), vm).is_some() {
+            let pass = Pass::Last { run: Box::new(run.clone()), point: point.sequence };
+            match self.write_home(&run.replica, &pass).await {
+                Ok(written) => own = written,
+                Err(Unwritten::Refused(why)) => own.why_not = Some(from_replica(&why)),
+                Err(Unwritten::RunEnded) => return Err(run_ended()),
+            }
+        }
+        // A command takes all its disks from one place.
+        if self.node.vms.defines_vms().await? || !own.disks.is_empty() {
+            own.excluded = self.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
+        }
+        if !own.excluded.is_empty() {
+            let branch = branch_of_stand_ins(run.id);
+            let name = PointName { sequence: point.sequence, root: point.root };
+            let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
+            let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
+            self.replicas.record(vm, run.replica.epoch, &store);
+            let note = regained(&own.excluded, &format!("branch {branch}"));
+            let message = format!("{}: {note}", run.replica.vm.name);
+            self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
+            own.why_not = Some(own.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
+            own.disks.extend(own.excluded.iter().cloned());
+        }
+        if own == OwnDisks::default() {
+            return Ok(None);
+        }
+        own.is_all =
+            point.disks.iter().all(|disk| own.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
+        folder.record_own_disks(&own).map(|()| Some(own))
+    }
+}

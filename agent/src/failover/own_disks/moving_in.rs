@@ -1,0 +1,101 @@
+//! A VM that was failed over to its home moves into its own images: it is shut down, and its images become a point.
+//!
+//! A new failover begins from that point, which `homecoming` writes into them. Until that is committed the VM can start
+//! again as it was, and its former images go only after the new failover has its own.
+
+use std::sync::Arc;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::{HistoryStep, PointName, PromotionId, Replica};
+use landfall_replica::folder::RunFolder;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
+use tokio::time::timeout;
+
+use super::choice::unusable;
+use crate::decide::vms::verb::command_of;
+use crate::failover::Failover;
+use crate::failover::running::runs::{Wanted, silent};
+use crate::keep::replicas::SharedStore;
+use crate::node::blocking::blocking;
+
+impl Failover {
+    /// Why a VM that is failed over here cannot move in. Any other VM passes.
+    pub(super) async fn refuse_moving_in(&self, replica: &Replica) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let Some(promotion) = state.vm(replica.vm.id).promotion.filter(|one| one.order.is_none()) else {
+            return Ok(());
+        };
+        self.movable(replica, promotion.id, promotion.point).await.map(drop)
+    }
+
+    /// The failover's folder and its VM, if a point can take all that the VM has written.
+    async fn movable(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        point: PointName,
+    ) -> Result<(RunFolder, VmReport), Refusal> {
+        let listed = self.node.vms.service()?.list().await?;
+        let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
+        let report = report.ok_or_else(|| unusable("its failover has not started it".to_owned()))?;
+        // No point has these: they are the VM's own already, and stay so.
+        let excluded = self.regained_disks(replica, |_| true).await?;
+        let (this, replica) = (self.clone(), replica.clone());
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        blocking(move || {
+            let folder = store.begin_run(id, point, false)?;
+            let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
+            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
+            if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
+                // The point would have that disk, and the VM would start with it again.
+                return Err(unusable(format!("its disk '{disk}' was detached since the failover")));
+            }
+            let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+            let images = images.filter(|image| !excluded.contains(&image.target));
+            let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
+            // Once for the change set, and once for the point.
+            this.replicas.check_reserve(&replica, written.saturating_mul(2))?;
+            Ok((folder, report))
+        })
+        .await
+    }
+
+    /// Ends `run` in a point, from which the VM goes on as the failover `next`. Every part may be done again.
+    pub(in crate::failover) async fn move_in(&self, run: &Wanted, next: PromotionId) -> Result<(), Refusal> {
+        let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
+        self.step(vm, Step::Stopping, Some(vm));
+        let (folder, report) = self.movable(&run.replica, run.id, run.point).await?;
+        if report.state == VmState::Running {
+            // So that it starts again if it does not move in after all.
+            folder.forget_start()?;
+            timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+        }
+        // This puts its definition and its firmware's state beside its images.
+        self.stop(service.as_ref(), vm).await?;
+        let (folder, _) = self.movable(&run.replica, run.id, run.point).await?;
+        self.step(vm, Step::Returning, Some(vm));
+        self.fault(vm, None);
+        let (epochs, clock) = (self.own_epochs(&run.replica)?, Arc::clone(&self.node.outside.clock));
+        let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
+        let (store, point) =
+            blocking(move || store.take_in_run(&folder, next, &epochs, clock.as_ref()).map(|point| (store, point)))
+                .await?;
+        self.replicas.record(vm, run.replica.epoch, &store);
+        drop(store);
+        // The run would take a report of before the shutdown for its next start.
+        self.node.vms.until_reported(vm, false).await;
+        self.node.proposer.commit(command_of(vm, HistoryStep::MoveIn(point))).await.map(drop)
+    }
+
+    /// Removes the images that `run`'s point was made of, if the VM has moved in.
+    pub(in crate::failover) async fn close_moved_out(&self, run: &Wanted, store: &SharedStore) -> Result<(), Refusal> {
+        let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
+        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
+        let kept = self.close_run(&run.replica, earlier, end).await?;
+        kept.iter().for_each(|why| self.announce_branch(&run.replica, earlier, why));
+        Ok(())
+    }
+}

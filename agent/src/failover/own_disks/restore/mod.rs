@@ -1,0 +1,176 @@
+//! A restore at the node that has the VM. Each step ends in a commit, and is done again from its beginning after a crash.
+//!
+//! | step | what this node does |
+//! |---|---|
+//! | `Preparing` | has the other site make the point |
+//! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
+//! | `Fetching` | fetches all differences, bars the images, and checks both against each other |
+//! | `Writing` | writes them; the other site is not needed for that |
+//! | `Starting`, `Sending` | starts the VM, and sends its first point |
+
+mod fetching;
+mod images;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::Consistency;
+use landfall_proto::message::rewind::Which;
+use landfall_proto::model::{Command, Label, Primary, Progress, PromotionId, SiteChange};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_vm::service::{VmReport, VmState};
+
+use self::images::Prepared;
+use crate::decide::keep::dating::name_of;
+use crate::decide::site::run::last_step;
+use crate::decide::site::run::restoring::RestoreStep;
+use crate::failover::Failover;
+use crate::node::rewind::{self, Made};
+use crate::send::on_demand::Taken;
+
+/// A restore as it was committed when a step began.
+struct Restore {
+    number: u64,
+    token: PromotionId,
+    primary: Primary,
+    progress: Progress,
+}
+
+impl Restore {
+    fn vm(&self) -> VmId {
+        self.primary.vm.id
+    }
+
+    fn stands(&self, state: &State) -> bool {
+        let now = state.site.restore_of(self.vm());
+        now.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
+    }
+}
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_restores(&self, state: &State) {
+        for (number, run, row) in state.site.restores() {
+            let is_due = row.progress.node.as_ref() == Some(&self.node.name)
+                && !matches!(RestoreStep::of(row.progress.step), RestoreStep::Booting | RestoreStep::Booted);
+            if let Some(primary) = state.primaries.get(&row.vm).filter(|_| is_due).cloned() {
+                let restore = Restore { number, token: run.token, primary, progress: row.progress.clone() };
+                self.work(row.vm, |this| async move { Box::pin(this.restore(&restore)).await });
+            }
+        }
+    }
+
+    async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
+        let (vm, before) = (restore.vm(), &restore.progress);
+        // A node that replays its log meets steps that are long done, and the VM has run since.
+        self.node.proposer.commit(Command::Probe).await?;
+        if !restore.stands(&self.node.state()) {
+            return Ok(());
+        }
+        self.step(vm, Step::Preparing, None);
+        let at = |step: RestoreStep| before.at(step.stored(), self.node.outside.clock.wall());
+        let next = match RestoreStep::of(before.step) {
+            RestoreStep::Preparing => {
+                let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
+                self.plan_restore(vm, &disks).await?;
+                // The VM is stopped only once the other site has shown that it takes a point.
+                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
+                let stays_off = self.own_report(vm).await?.state != VmState::Running;
+                Progress { stays_off, ..at(RestoreStep::Stopping) }
+            }
+            RestoreStep::Stopping => self.keep_present(restore).await.map(|()| at(RestoreStep::Fetching))?,
+            RestoreStep::Fetching => {
+                let prepared = self.prepared(restore).await?;
+                self.fetch(restore, &prepared).await?;
+                self.check_images(restore, &prepared).await?;
+                let undo = format!("`landfall vm restore {vm} --point {}` undoes this", prepared.from.sequence);
+                Progress { note: Some(undo), ..at(RestoreStep::Writing) }
+            }
+            RestoreStep::Writing => self.write_images(restore).await.map(|()| at(RestoreStep::Starting))?,
+            RestoreStep::Starting => {
+                self.reconcile_lock(vm).await?;
+                if before.stays_off {
+                    at(RestoreStep::Sending)
+                } else {
+                    self.node.vms.power(vm, true).await?;
+                    let booting = at(RestoreStep::Booting);
+                    Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
+                }
+            }
+            RestoreStep::Sending => {
+                drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
+                before.at(last_step(before), self.node.outside.clock.wall())
+            }
+            // The owner watches the guest.
+            RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
+        };
+        let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
+        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    }
+
+    /// Waits for the other site only until the restore is cancelled or given up: then the VM is to start again.
+    async fn while_wanted<T>(
+        &self,
+        restore: &Restore,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let mut states = self.node.consensus.watch_state();
+        let ended = async { _ = states.wait_for(|state| !restore.stands(state)).await };
+        tokio::select! {
+            done = work => done,
+            () = ended => Err(Refusal::new(Class::Refused, "run_moved_on", "the restore has ended meanwhile")),
+        }
+    }
+
+    /// The point of the plan, and no other (R16).
+    async fn target(&self, restore: &Restore) -> Result<Made, Refusal> {
+        let planned = restore.progress.point;
+        let number = planned.map_or(0, |point| point.sequence);
+        let ask = |asked| rewind::ask(&self.node, &restore.primary, asked);
+        let (point, disks) = rewind::made(Which::Number(number), ask).await?;
+        if Some(name_of(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
+            return Ok((point, disks));
+        }
+        let message = format!("point {number} has a different content from the point that was chosen");
+        Err(Refusal::new(Class::Refused, "other_content", message).field("point"))
+    }
+
+    /// A point of the stopped VM that nothing can have been written after.
+    async fn last_point(&self, restore: &Restore) -> Result<(VmReport, Taken), Refusal> {
+        let vm = restore.vm();
+        // A VM service may notice the last writes only after the end of their VM.
+        for _ in 0..2 {
+            let report = self.stopped(vm).await?;
+            let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;
+            let was_off = self.senders.sender_folder(vm).off_since(report.run).is_some();
+            if (was_off || taken.point.consistency == Consistency::Off) && self.stopped(vm).await?.run == report.run {
+                return Ok((report, taken));
+            }
+        }
+        Err(Refusal::new(Class::Failed, "disks_changed", "its disks may have changed since it was stopped"))
+    }
+
+    /// Stops the VM, and has the other site keep all that it wrote.
+    async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
+        let vm = restore.vm();
+        self.set_lock(vm, true).await?;
+        self.senders.refuse_paused(vm)?;
+        self.stop_primary(vm).await?;
+        let (target, wanted) = self.while_wanted(restore, self.target(restore)).await?;
+        // A fault that lasts must stay in sight, or the restore would never be given up.
+        if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
+            self.fault(vm, None);
+        }
+        let (report, taken) = self.last_point(restore).await?;
+        let disks = images::differing(&restore.primary, &report, &taken.content, &wanted)?;
+        let text = format!("before the restore to point {} (run {})", target.sequence, restore.number);
+        self.senders
+            .label(&restore.primary, &taken, (text, true), Label::DAYS * self.node.config.testing.day_ms())
+            .await?;
+        self.save_prepared(
+            vm,
+            Prepared { token: restore.token, from: name_of(&taken.point), to: name_of(&target), disks },
+        )
+        .await
+    }
+}

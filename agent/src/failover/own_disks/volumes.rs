@@ -1,0 +1,181 @@
+//! Old disks that are no files. Other nodes may reach a volume, and no lock tells them that it is being written: so each
+//! of them bars it first. An indirect disk is reached through the VM service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, LaunchImage, Member, PromotionId, SiteChange};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::indirect::is_indirect;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::image::{Export, Image, ImageFormat, links};
+use landfall_store::State;
+use landfall_store::state::VolumeBar;
+use landfall_vm::service::Terms;
+use landfall_vm::site::{Opening, Reservation};
+use tokio::time::timeout;
+
+use super::new_images::Objections;
+use crate::failover::Failover;
+use crate::failover::hosts::bars::is_away;
+use crate::node::blocking::blocking;
+
+/// The code of the refusal for a volume that cannot be opened, or that another node does not bar. Its field is the disk.
+pub(super) const NOT_WRITABLE: &str = "volume_not_writable";
+/// How long the other nodes may take to bar a volume.
+const BAR_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Those of `images` that other hosts may reach.
+pub(super) async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
+    blocking(move || {
+        images.retain(|image| links::is_on_volume(&image.path));
+        Ok(images)
+    })
+    .await
+}
+
+/// The bar on the volumes of `vm`, as long as a failback or a restore can write them.
+pub(in crate::failover) fn standing(state: &State, vm: VmId) -> Option<&VolumeBar> {
+    state.site.bars.get(&vm).filter(|bar| is_away(state, vm, bar.left_by) || state.site.is_being_restored(vm))
+}
+
+fn not_writable(image: &Image, class: Class, why: String) -> Refusal {
+    Refusal::new(class, NOT_WRITABLE, why).field(image.target.as_str())
+}
+
+fn shown(image: &Image) -> String {
+    quoted(&image.path.to_string_lossy())
+}
+
+impl Failover {
+    /// Those of `images` that other nodes must bar. A service without definitions bars only what it writes itself.
+    pub(in crate::failover) async fn shared(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
+        if self.node.vms.defines_vms().await? { on_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
+    }
+
+    /// The other nodes that run VMs. Below level 5 none can bar a volume for this one.
+    fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
+        let me = self.node.me;
+        state.members.values().filter(move |member| state.level >= Level(5) && !member.witness && member.id != me)
+    }
+
+    /// Why those of `images` that are volumes cannot be written, as far as that is known without asking.
+    pub(super) async fn unbarrable(&self, images: Vec<Image>) -> Result<Objections, Refusal> {
+        let (state, view) = (self.node.state(), self.node.view.borrow().clone());
+        let is_silent = |member: &&Member| !view.get(&member.id).is_some_and(|seen| seen.live);
+        let Some(Member { node, .. }) = self.other_hosts(&state).find(is_silent) else { return Ok(Objections::new()) };
+        let objection = |image: Image| {
+            let why = format!(
+                "{node} does not answer, and could start a VM from {} while that is written (start {node}, or run \
+                 `landfall node remove {node}`)",
+                shown(&image)
+            );
+            (image.target, why)
+        };
+        Ok(on_volumes(images).await?.into_iter().map(objection).collect())
+    }
+
+    /// Has the other nodes bar exactly these `volumes` of `vm`, without waiting for them.
+    pub(in crate::failover) async fn commit_bar(
+        &self,
+        vm: VmId,
+        left_by: PromotionId,
+        volumes: &[Image],
+    ) -> Result<(), Refusal> {
+        let state = self.node.state();
+        if !state.site.bars.contains(&vm) && (volumes.is_empty() || self.other_hosts(&state).next().is_none()) {
+            return Ok(());
+        }
+        let named = |image: &Image| LaunchImage {
+            target: image.target.clone(),
+            path: image.path.to_string_lossy().into_owned(),
+            raw: true,
+        };
+        let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(named).collect());
+        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    }
+
+    /// Lifts the bar of the other nodes on the volumes of `vm`, if there is one.
+    pub(super) async fn lift_bar(&self, vm: VmId) -> Result<(), Refusal> {
+        let Some(left_by) = self.node.state().site.bars.get(&vm).map(|bar| bar.left_by) else { return Ok(()) };
+        self.commit_bar(vm, left_by, &[]).await
+    }
+
+    /// Has the other nodes bar exactly these `volumes` of `vm`, and waits until all of them do.
+    pub(super) async fn bar_everywhere(
+        &self,
+        vm: VmId,
+        left_by: PromotionId,
+        volumes: &[Image],
+    ) -> Result<(), Refusal> {
+        self.commit_bar(vm, left_by, volumes).await?;
+        let Some(first) = volumes.first() else { return Ok(()) };
+        let answer = |state: &State, member: &Member| state.site.bars.get(&vm)?.answers.get(&member.id).cloned();
+        let have_all = |state: &Arc<State>| self.other_hosts(state).all(|member| answer(state, member).is_some());
+        let mut states = self.node.consensus.watch_state();
+        _ = timeout(BAR_DEADLINE, async { states.wait_for(have_all).await.is_ok() }).await;
+        let state = self.node.state();
+        for member in self.other_hosts(&state) {
+            let (class, why) = match answer(&state, member) {
+                Some(None) => continue,
+                Some(Some(why)) => (why.class, why.message),
+                None => (Class::Unreachable, "it does not answer".to_owned()),
+            };
+            let message = format!("{} cannot keep its VMs from the VM's volumes: {why}", member.node);
+            return Err(not_writable(first, class, message));
+        }
+        Ok(())
+    }
+
+    /// Bars the volumes that another node is about to write, and answers it.
+    pub(in crate::failover) async fn bar_here(&self, vm: VmId, volumes: Vec<LaunchImage>) -> Result<(), Refusal> {
+        let image = |one: &LaunchImage| Image {
+            target: one.target.clone(),
+            path: one.path.clone().into(),
+            format: ImageFormat::Raw,
+            bytes: 0,
+        };
+        let mut terms = Terms::default();
+        terms.for_other_node = true;
+        let reservation = Reservation { images: volumes.iter().map(image).collect(), terms };
+        let objection = self.node.vms.service()?.reserve_images(vm, &reservation).await.err();
+        let change = SiteChange::Barred(Form, self.node.me, vm, volumes, objection);
+        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    }
+
+    /// Where an indirect disk of `vm` is served. With `terms`, for writing too.
+    pub(in crate::failover) async fn open_image(
+        &self,
+        vm: VmId,
+        image: &Image,
+        terms: Option<&Terms>,
+    ) -> Result<Export, Refusal> {
+        let mut opening = Opening::new(image.clone(), terms.and_then(|terms| terms.retired.clone()));
+        opening.in_place = terms.is_some_and(|terms| terms.in_place);
+        let view = self.node.vms.service()?.open_image(vm, &opening).await?;
+        Ok(Export { socket: view.socket, name: view.export, changed: None })
+    }
+
+    /// Has `volumes` reach those of `images` that are indirect.
+    pub(super) async fn open_for_writing(
+        &self,
+        vm: VmId,
+        images: &[Image],
+        terms: &Terms,
+        mut volumes: Volumes,
+    ) -> Result<Volumes, Refusal> {
+        for image in images.iter().filter(|image| is_indirect(&image.path)).cloned() {
+            let opened = self.open_image(vm, &image, Some(terms)).await;
+            let export = opened.map_err(|why| not_writable(&image, why.class, why.message))?;
+            volumes = blocking(move || match volumes.serve(&image.path, export)? == image.bytes {
+                true => Ok(volumes),
+                false => Err(not_writable(&image, Class::Refused, format!("{} has been resized", shown(&image)))),
+            })
+            .await?;
+        }
+        Ok(volumes)
+    }
+}

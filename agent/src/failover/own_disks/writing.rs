@@ -1,0 +1,310 @@
+//! Writes a point into the own images of a VM that comes home. No VM starts from them meanwhile, nor afterwards from one
+//! that is half written.
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{DiskSpec, PromotionId, Replica};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{ONLY_COPY, Uses};
+use landfall_replica::folder::export::PinnedPoint;
+use landfall_replica::folder::old_images::{OldImages, Writing};
+use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::image::Image;
+use landfall_replica::image::durable::folder_of;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_store::State;
+use landfall_vm::service::Terms;
+use landfall_vm::site::Reservation;
+use tokio::time::sleep;
+
+use super::choice::{Fit, none_here};
+use super::failback::arriving;
+use super::new_images::{Objections, Renewal, check_room, said};
+use super::volumes::NOT_WRITABLE;
+use crate::failover::running::ending::{expiry, uses};
+use crate::failover::running::runs::Wanted;
+use crate::failover::{Failover, RETRY_PAUSE};
+use crate::node::blocking::blocking;
+
+/// How often writing is tried if the failure may pass.
+const TRIES: u32 = 3;
+
+/// Stands for the failover by which a VM has left, in the record of one that was built at the other site.
+const NEVER_LEFT: PromotionId = PromotionId(0);
+
+/// One of the times that the images are written.
+#[derive(Clone)]
+pub(in crate::failover) enum Pass {
+    /// While the VM still runs elsewhere: the newest point.
+    Ahead,
+    /// Just before the VM starts: the point of its failover.
+    Last { run: Box<Wanted>, point: u64 },
+}
+
+impl Pass {
+    fn point(&self) -> Option<u64> {
+        match self {
+            Self::Ahead => None,
+            Self::Last { point, .. } => Some(*point),
+        }
+    }
+
+    fn is_last(&self) -> bool {
+        matches!(self, Self::Last { .. })
+    }
+
+    fn is_wanted(&self, state: &State, vm: VmId) -> bool {
+        match self {
+            Self::Ahead => arriving(state, vm).is_some(),
+            Self::Last { run, .. } => run.stands(state),
+        }
+    }
+}
+
+/// Why the images do not hold the point.
+pub(in crate::failover) enum Unwritten {
+    /// Nobody wants that any more.
+    RunEnded,
+    /// They cannot take it.
+    Refused(Refusal),
+}
+
+impl From<Refusal> for Unwritten {
+    fn from(why: Refusal) -> Self {
+        Self::Refused(why)
+    }
+}
+
+pub(super) fn run_ended() -> Refusal {
+    Refusal::new(Class::Refused, "ended", "the run has ended meanwhile")
+}
+
+/// The record of a VM's images, and the points that writing them needs.
+struct Source {
+    old: OldImages,
+    /// The point that they are to hold.
+    to: PinnedPoint,
+    /// The points that they hold now, as far as those are listed.
+    earlier: Vec<PinnedPoint>,
+}
+
+/// How a pass has ended.
+struct Written {
+    /// The record of the images afterwards.
+    old: OldImages,
+    outcome: Result<(), Unwritten>,
+}
+
+/// The disk that should get a new image instead, if `why` concerns only its old one.
+fn disk_at_fault(why: &Refusal, is_last_try: bool) -> Option<DiskTarget> {
+    let is_about_disk = why.code == ONLY_COPY || (why.code == NOT_WRITABLE && is_last_try);
+    why.field.as_deref().filter(|_| is_about_disk)?.parse().ok()
+}
+
+/// The disks that run from the images that `fit`, and which of those images are new.
+fn own_disks(old: &OldImages, fit: &Fit) -> OwnDisks {
+    let disks: Vec<DiskTarget> = fit.images.iter().map(|image| image.target.clone()).collect();
+    let mut new = old.new_images();
+    new.retain(|(image, _)| disks.contains(&image.target));
+    let notes: Vec<String> = new.iter().map(|(image, why)| said(&image.target, &image.path, why)).collect();
+    OwnDisks {
+        disks,
+        why_not: (!notes.is_empty()).then(|| notes.join("; ")),
+        new: new.into_iter().map(|(image, _)| (image.target, image.path)).collect(),
+        ..OwnDisks::default()
+    }
+}
+
+impl Failover {
+    /// Brings the VM's images up to the point of `pass`. Returns their disks; none if this is not its home.
+    pub(super) async fn write_home(&self, replica: &Replica, pass: &Pass) -> Result<OwnDisks, Unwritten> {
+        let mut objections = Objections::new();
+        let mut tries = 1;
+        let failure = loop {
+            let why = match self.write_home_once(replica, pass, objections.clone()).await {
+                Ok(written) => return Ok(written),
+                Err(Unwritten::RunEnded) => break Unwritten::RunEnded,
+                Err(Unwritten::Refused(why)) => why,
+            };
+            let is_last_try = !why.is_retryable() || tries == TRIES;
+            let may_get_new = self.node.vms.defines_vms().await?;
+            if let Some(disk) = disk_at_fault(&why, is_last_try).filter(|_| may_get_new)
+                && objections.insert(disk, why.message.clone()).is_none()
+            {
+                continue;
+            }
+            if is_last_try {
+                break Unwritten::Refused(why);
+            }
+            tries += 1;
+            sleep(RETRY_PAUSE).await;
+        };
+        self.remove_new_images(replica.vm.id).await?;
+        Err(failure)
+    }
+
+    async fn remove_new_images(&self, vm: VmId) -> Result<(), Refusal> {
+        let Some(mut old) = self.old_images(vm).await?.filter(|old| !old.new_images().is_empty()) else {
+            return Ok(());
+        };
+        let uses = uses(&self.node, vm).await;
+        blocking(move || old.remove_new(&uses)).await
+    }
+
+    async fn write_home_once(
+        &self,
+        replica: &Replica,
+        pass: &Pass,
+        objections: Objections,
+    ) -> Result<OwnDisks, Unwritten> {
+        let vm = replica.vm.id;
+        if !self.node.state().homes.contains(&vm) {
+            return Ok(OwnDisks::default());
+        }
+        let Source { old, to, earlier } = self.source(replica, pass).await?;
+        let mut volumes = Volumes::default();
+        self.change_home(vm, |home| {
+            home.signs.branch = (old.is_held && !old.was_sent).then_some(old.left_by);
+            volumes = std::mem::take(&mut home.volumes);
+        });
+        let disks: Vec<DiskSpec> = to.entry().specs().into_iter().map(|(disk, _)| disk).collect();
+        let (old, volumes) = self.renew(replica, old, volumes, disks.clone(), objections).await?;
+        let fit = self.fit(&replica.vm, old.images(), disks, volumes).await?;
+        let own = own_disks(&old, &fit);
+        self.write_reserved(replica, pass, Source { old, to, earlier }, fit).await?;
+        Ok(own)
+    }
+
+    /// Keeps what the images hold as a branch, and pins the points.
+    async fn source(&self, replica: &Replica, pass: &Pass) -> Result<Source, Refusal> {
+        let vm = replica.vm.id;
+        let state = self.node.state();
+        let left_by = state.lineage(vm).unwrap_or(NEVER_LEFT);
+        let may_get_new = self.node.vms.defines_vms().await?;
+        let missing = none_here(&self.node);
+        let until = expiry(&self.node);
+        let point = pass.point();
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        let (store, source) = blocking(move || {
+            let none = || may_get_new.then(|| store.no_old_images(left_by));
+            let mut old = store.old_images(left_by).or_else(none).ok_or(missing)?;
+            old.leave_out(state.site.excluded(vm));
+            store.hold_old_point(&mut old, until)?;
+            let earlier = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
+            let to = store.pin(point)?;
+            Ok((store, Source { old, to, earlier }))
+        })
+        .await?;
+        self.replicas.record(vm, replica.epoch, &store);
+        Ok(source)
+    }
+
+    /// Makes the new images that `disks` need.
+    async fn renew(
+        &self,
+        replica: &Replica,
+        mut old: OldImages,
+        volumes: Volumes,
+        mut disks: Vec<DiskSpec>,
+        mut objections: Objections,
+    ) -> Result<(OldImages, Volumes), Refusal> {
+        let regained = self.regained_disks(replica, |_| true).await?;
+        disks.retain(|disk| !regained.contains(&disk.target));
+        objections.retain(|disk, _| old.new_images().iter().all(|(image, _)| image.target != *disk));
+        let (new, volumes) = self.renewals(&replica.vm, old.images(), volumes, disks, objections).await?;
+        blocking(move || {
+            new.into_iter().try_for_each(|Renewal { disk, path, why }| old.replace(&disk, path, why))?;
+            Ok((old, volumes))
+        })
+        .await
+    }
+
+    /// Bars the images that `fit`, writes them, and lifts the bars of those that are whole.
+    async fn write_reserved(&self, replica: &Replica, pass: &Pass, source: Source, fit: Fit) -> Result<(), Unwritten> {
+        let vm = replica.vm.id;
+        let service = self.node.vms.service()?;
+        let terms = self.terms(replica).await?;
+        let Fit { mut images, uses, volumes } = fit;
+        // No definition names a new image yet.
+        let new = source.old.new_images();
+        images.retain(|image| new.iter().all(|(new, _)| new.path != image.path));
+        let unfinished: Vec<_> = source.old.unfinished().into_iter().filter(|half| !images.contains(half)).collect();
+        let reserved = Reservation { images: [images.clone(), unfinished].concat(), terms: terms.clone() };
+        service.reserve_images(vm, &reserved).await?;
+        let shared = self.shared(&reserved.images).await?;
+        let opened = match self.bar_everywhere(vm, source.old.left_by, &shared).await {
+            Ok(()) => self.open_for_writing(vm, &images, &terms, volumes).await,
+            Err(why) => Err(why),
+        };
+        let written = match opened {
+            Ok(volumes) => {
+                let this = self.clone();
+                let pass = pass.clone();
+                blocking(move || Ok(this.write_images_home(vm, &pass, source, &uses, volumes))).await?
+            }
+            Err(why) => Written { old: source.old, outcome: Err(why.into()) },
+        };
+        let freed = self.free_images(vm, pass, &written, shared, terms).await;
+        written.outcome.and(freed.map_err(Unwritten::from))
+    }
+
+    /// Blocks.
+    fn write_images_home(&self, vm: VmId, pass: &Pass, source: Source, uses: &Uses, mut volumes: Volumes) -> Written {
+        let Source { mut old, to, earlier } = source;
+        if pass.is_last() && planted::is(Bug::LastDifferencesNotWritten) {
+            return Written { old, outcome: Ok(()) };
+        }
+        let new = old.new_images();
+        let mut has_run_ended = false;
+        let mut progress = |percent: u64| {
+            has_run_ended |= !pass.is_wanted(&self.node.state(), vm);
+            if has_run_ended {
+                return Err(run_ended());
+            }
+            new.iter().try_for_each(|(image, _)| check_room(folder_of(&image.path), 0))?;
+            // All of it is written only once it has been read back.
+            let percent = Some(percent.min(99) as u8);
+            self.change_home(vm, |home| home.signs.written_percent = home.signs.written_percent.max(percent));
+            Ok(())
+        };
+        let updated =
+            old.update(&mut Writing { to: &to, earlier: &earlier, uses, volumes: &mut volumes }, &mut progress);
+        let outcome = match updated {
+            Ok(()) => {
+                self.change_home(vm, |home| {
+                    home.base = Some(to);
+                    home.volumes = volumes;
+                });
+                Ok(())
+            }
+            Err(_) if has_run_ended => Err(Unwritten::RunEnded),
+            Err(why) => Err(Unwritten::Refused(why)),
+        };
+        Written { old, outcome }
+    }
+
+    /// Lifts the bars, except those on half written images. The `shared` ones are barred on the other hosts too.
+    async fn free_images(
+        &self,
+        vm: VmId,
+        pass: &Pass,
+        written: &Written,
+        shared: Vec<Image>,
+        terms: Terms,
+    ) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        let has_next_pass = written.outcome.is_ok() && !pass.is_last();
+        // A volume has no stamp: it is known to be unchanged at the next pass only if it has been barred all the time.
+        if has_next_pass && !shared.is_empty() {
+            return service.reserve_images(vm, &Reservation { images: shared, terms }).await;
+        }
+        if !has_next_pass {
+            service.close_images(vm).await?;
+        }
+        let unfinished = written.old.unfinished();
+        let is_shared = |half: &&Image| shared.iter().any(|volume| volume.path == half.path);
+        let unfinished_volumes: Vec<Image> = unfinished.iter().filter(is_shared).cloned().collect();
+        self.commit_bar(vm, written.old.left_by, &unfinished_volumes).await?;
+        service.reserve_images(vm, &Reservation { images: unfinished, terms }).await
+    }
+}

@@ -1,0 +1,191 @@
+//! The other half of a reversal, at the node that has the disks of a VM that runs elsewhere now: they become a point of
+//! the replica, the VM's folder is set aside, and the replica is registered.
+//!
+//! Nothing of an operator's is removed: the folder keeps its images, and its `vm.toml` under another name. The images
+//! that a failover made here are removed if a point has their content and no VM names them; others stay as a branch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+
+use crate::failover::running::ending::{expiry, uses};
+use crate::failover::running::runs::silent;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::keep::replicas::files::allocated;
+use crate::node::blocking::blocking;
+use crate::node::peers;
+use crate::node::{question, sightings};
+use crate::send::capture::image_of;
+use crate::send::record::Record;
+use landfall_api::events::Happening;
+use landfall_replica::folder::local::Local;
+use landfall_replica::folder::{Epochs, ReplicaStore};
+use landfall_replica::image::indirect::{is_indirect, stored_in};
+use landfall_replica::image::{FileStamp, Readable, Source};
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_returns(&self, state: &Arc<State>) {
+        for vm in state.failovers() {
+            let replica = vm.replica.filter(|replica| replica.holder == self.node.me);
+            let (Some(&back), Some(replica)) = (vm.returning, replica) else { continue };
+            let (vm, replica) = (vm.id, replica.clone());
+            self.work(vm, |this| async move { this.take_home(vm, back, replica).await });
+        }
+    }
+
+    /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
+    async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
+        self.set_lock(vm, true).await?;
+        self.step(vm, Step::Returning, None);
+        let service = self.node.vms.service()?;
+        let listed = service.list().await?;
+        let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let store = self.replicas.store(&replica).await?;
+        let mut guard = store.lock_owned().await;
+        // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.
+        self.replicas.record(vm, replica.epoch, &guard);
+        if let Some(mut report) = own {
+            if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
+                timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+                // No error here: a run would see it for as long as the disks are read, and fail.
+                report = self.stopped(vm).await?;
+            }
+            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+            // Without a disk whose size is still being found out, the VM would not come home to it.
+            if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
+                return Err(waiting);
+            }
+            let images = self.without_excluded(vm, report.images).await?;
+            self.commit_room(&replica, images.clone()).await?;
+            guard = self.make_point(guard, &replica, back, images).await?;
+            let set_aside = service.retire(vm, back.id);
+            timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("set a VM aside")))?;
+        } else if !guard.has_taken(back.id) {
+            let message =
+                format!("the folder of {} with the disks that it had is missing on this node", replica.vm.name);
+            return Err(Refusal::new(Class::Failed, "disks_missing", message).field("vm").remedy(
+                "restore the folder into this node's VM path; or end the replication here (`landfall vm disable`) and \
+                 start it again in the other cluster (`landfall vm enable`)",
+            ));
+        }
+        self.share_definition(vm).await?;
+        let until = expiry(&self.node);
+        let end = blocking(move || {
+            // Before a newer point pushes it out: a failback will overwrite the images.
+            if let Some(mut old) = guard.old_images(back.id) {
+                guard.hold_old_point(&mut old, until)?;
+            }
+            guard.end_by(back.id)
+        })
+        .await?;
+        self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
+        self.commit(vm, FailoverStep::Returned { id: back.id }).await?;
+        let message = format!(
+            "the disks of {} are now a point of its replica here: only the differences are sent",
+            replica.vm.name
+        );
+        self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
+        // The sender waits only for this. A lost notice is harmless: the sender retries automatically.
+        let state = self.node.state();
+        if let Some(peer) = state.peers.get(&replica.primary) {
+            drop(peers::first_answer(&self.node, peer, &question::resumed(vm)).await);
+        }
+        Ok(())
+    }
+
+    /// Commits what `images` take. Until then the whole size of thin disks counts as needed, and the storage as full.
+    async fn commit_room(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
+        if self.node.state().level < Level(2) || replica.allocated.0.is_some() {
+            return Ok(());
+        }
+        let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
+        let held = move |disk: &DiskSpec| Ok(allocated(image_of(&images, disk)?).unwrap_or(disk.bytes));
+        let bytes = blocking(move || disks.iter().map(held).sum()).await?;
+        self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
+    }
+
+    /// This cluster itself counts as the sender of what is on its disks.
+    pub(in crate::failover) fn own_epochs(&self, replica: &Replica) -> Result<Epochs, Refusal> {
+        let state = self.node.state();
+        let cluster = state.found.as_ref().map(|found| landfall_proto::authority::ca_fingerprint(&found.ca));
+        let cluster = cluster.ok_or_else(|| Refusal::not_found("cluster", "of this node"))?;
+        Ok(Epochs { assignment: replica.epoch, cluster, sender: SenderEpoch(replica.epoch.0) })
+    }
+
+    async fn make_point(
+        &self,
+        mut store: OwnedMutexGuard<ReplicaStore>,
+        replica: &Replica,
+        back: Return,
+        images: Vec<Image>,
+    ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
+        let epochs = self.own_epochs(replica)?;
+        let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
+        let clock = Arc::clone(&self.node.outside.clock);
+        let sent_from = self.senders.folder(replica.vm.id);
+        let mut own = self.own_images(replica.vm.id, &images);
+        let mut exports = BTreeMap::new();
+        for image in images.iter().filter(|image| is_indirect(&image.path)) {
+            exports.insert(image.target.clone(), self.open_image(replica.vm.id, image, None).await?);
+        }
+        blocking(move || {
+            // These disks lack all that the VM has written since it left, and the point's time must say so.
+            let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
+            let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
+            store.set_recovery_points(points)?;
+            let is_whole =
+                |image: &Image| disks.iter().any(|disk| disk.target == image.target && disk.bytes == image.bytes);
+            own.retain(is_whole);
+            let whole = images.iter().filter(|image| is_whole(image));
+            let stamps: Vec<FileStamp> = whole.filter_map(|image| FileStamp::of(&image.path).ok()?).collect();
+            let open = |disk: &DiskSpec| match (image_of(&images, disk)?, exports.get(&disk.target)) {
+                (image, Some(export)) => Source::view(export, image.bytes),
+                (image, None) => Source::open_at_rest(image),
+            };
+            let sources = disks.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+            let local: Vec<Local<'_>> =
+                disks.iter().zip(&sources).map(|(disk, source)| (disk.clone(), source as &dyn Readable)).collect();
+            // A branch is another content than the point of that number.
+            let sequence = back.point.sequence.saturating_add(u64::from(back.branch));
+            store.take_in(&epochs, &local, (sequence, taken_at), clock.as_ref())?;
+            if let Some(taken) = store.manifest().newest().filter(|_| !own.is_empty()) {
+                store.record_old_images(back.id, back.point.root, taken.sequence, &own)?;
+            }
+            store.record_taken(back.id, back.branch, &stamps)?;
+            Ok(store)
+        })
+        .await
+    }
+}
+
+/// The replica's disks as far as the old copy has them. The others are sent like a disk that was added or has grown:
+/// one that was attached to the running VM only is gone after a power cut.
+fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
+    let old = |disk: &DiskSpec| {
+        let image = images.iter().find(|image| image.target == disk.target)?;
+        Some(DiskSpec { target: disk.target.clone(), bytes: disk.bytes.min(image.bytes) })
+    };
+    let found: Vec<DiskSpec> = replica.vm.disks.iter().filter_map(old).collect();
+    // Without any disk there is no point to build on; the error then names the first missing one.
+    if found.is_empty() { replica.vm.disks.clone() } else { found }
+}
+
+/// When the guest last wrote one of those `images` that are files. Blocks.
+pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
+    // Landfall writes the others itself, also while the VM is off.
+    let own = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+    let nanos = own.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
+    u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
+}

@@ -1,0 +1,45 @@
+//! Ends a failover that is cancelled, or whose branch gives way to another one.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
+use landfall_proto::model::FailoverStep;
+use landfall_proto::planted::{self, Bug};
+use landfall_replica::folder::closing::End;
+
+use super::ending::expiry;
+use super::runs::Wanted;
+use crate::failover::Failover;
+use crate::node::sightings;
+
+impl Failover {
+    /// Stops a failed-over VM, makes it a replica again, keeps what it wrote as a branch, and says so by commit. Without
+    /// `keep` that branch expires.
+    pub(super) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
+        let (vm, id) = (run.replica.vm.id, run.id);
+        self.step(vm, Step::Stopping, Some(vm));
+        let service = self.node.vms.service()?;
+        self.stop(service.as_ref(), vm).await?;
+        // The VM may have migrated. That host stops it, and its images must not move before.
+        if self.was_started(vm, id).await? {
+            sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        }
+        self.register(run, run.replica.vm.clone(), None, &self.terms(&run.replica).await?).await?;
+        let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };
+        let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
+        self.close_run(&run.replica, id, end).await?;
+        let branch = self.replicas.branch(vm, id).await?;
+        self.commit(vm, FailoverStep::Withdrawn { id }).await?;
+        let what = match branch.map(|branch| branch.expires_at) {
+            None => String::new(),
+            Some(None) => format!(": what it wrote is kept as branch {id}"),
+            Some(Some(until)) => format!(": what it wrote is kept as branch {id} until {}", Utc(until)),
+        };
+        let message = format!("the failover of {} is cancelled{what}", run.replica.vm.name);
+        self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! The sockets of each drill's switch on this node: cables to the VM service, and requests to the other nodes.
+
+mod connections;
+mod tcp;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_proto::id::{Epoch, VmId};
+use landfall_proto::message::site::MemberRequest;
+use landfall_proto::model::{Addresses, Found, Goal, HostAddress, PromotionId, SiteRun};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_vm::cable;
+use parking_lot::Mutex;
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use self::connections::Connection;
+use crate::decide::failover::network::planned;
+use crate::decide::failover::switch::{Adapter, Out, Switch};
+use crate::decide::keep::former::stand_in;
+use crate::failover::test_vm;
+use crate::node::{Node, question, sight};
+
+/// The longest frame for another node: a jumbo frame with its header.
+const FRAME_MAX: usize = 9_216;
+/// The pause before a cable is connected again: the VM service has it only once the copy is registered.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Frames that wait for an adapter, or for the other nodes. Further ones are dropped, as by any switch.
+const QUEUE: usize = 512;
+/// The bytes of frames at which a request to another node is full.
+const BATCH_BYTES: usize = 40 << 10;
+/// How long another node may take to accept frames.
+const DEADLINE: Duration = Duration::from_secs(1);
+
+/// The test networks of this node, by their drills.
+#[derive(Clone, Default)]
+pub struct TestNetworks(Arc<Mutex<BTreeMap<PromotionId, Arc<Mutex<Network>>>>>);
+
+struct Network {
+    switch: Switch,
+    /// The VMs with an adapter that run here.
+    plugged: BTreeSet<VmId>,
+    cables: BTreeMap<usize, mpsc::Sender<Vec<u8>>>,
+    /// By their ports at this end.
+    connections: BTreeMap<u16, Arc<Connection>>,
+    /// Changes with each frame of an adapter.
+    heard: watch::Sender<()>,
+    to_nodes: mpsc::Sender<(String, Vec<u8>)>,
+    /// They end with the network.
+    tasks: JoinSet<()>,
+}
+
+impl Network {
+    fn send(&self, frames: Vec<Out>) {
+        for out in frames {
+            match out {
+                Out::Port(number, frame) => _ = self.cables.get(&number).map(|cable| cable.try_send(frame)),
+                Out::Connection(port, packet) => {
+                    _ = self.connections.get(&port).map(|one| one.arrivals.try_send(packet))
+                }
+                Out::Nodes(_, frame) if frame.len() > FRAME_MAX => {}
+                Out::Nodes(segment, frame) => _ = self.to_nodes.try_send((segment, frame)),
+            }
+        }
+    }
+}
+
+fn ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
+    addresses
+        .into_iter()
+        .filter_map(|address| if let IpAddr::V4(address) = address { Some(address) } else { None })
+        .collect()
+}
+
+/// Every adapter of the run's VMs, with its failover addresses and those that it has at its own site.
+fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
+    let mut all = Vec::new();
+    // Of a VM that has moved here only the adapters and the other site count.
+    let former = |vm| stand_in(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
+    for row in run.taking_part() {
+        let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| former(row.vm)) else { continue };
+        let seen = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
+        for adapter in planned(state, replica).iter().map(|plan| plan.brought_up()) {
+            let mac = adapter.mac.to_ascii_lowercase();
+            let seen = seen.iter().find(|seen| seen.mac == mac);
+            let said = state.site.guest_networks.get(&replica.vm.id).and_then(|said| said.adapter(&mac));
+            let mut known = adapter.network;
+            said.iter().flat_map(|said| [&said.leased, &said.fixed]).for_each(|more| known.extend(more.clone()));
+            let Addresses { addresses: hosts, gateways, dns } = known.of(landfall_proto::model::Family::Ipv4);
+            let mut addresses = ipv4(hosts.iter().map(HostAddress::ip));
+            let others = seen.iter().flat_map(|seen| &seen.addresses).filter(|address| !addresses.contains(address));
+            addresses.extend(others.collect::<Vec<_>>());
+            all.push(Adapter {
+                vm: Some(replica.vm.id),
+                mac,
+                segment: seen.map(|seen| seen.network.clone()).unwrap_or_default(),
+                addresses,
+                length: hosts.first().map(HostAddress::length),
+                gateways: ipv4(gateways),
+                dns: ipv4(dns),
+            });
+        }
+    }
+    all
+}
+
+impl TestNetworks {
+    /// Connects the adapters of the test of `vm`. Whether that belongs to a drill.
+    pub(super) async fn plug(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
+        let state = node.state();
+        let has_it = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
+        let drill = state.site.active().find(|(_, run)| run.goal == Goal::Drill && has_it(run));
+        let Some(((_, run), service)) = drill.zip(node.config.vm_service.as_ref()) else { return Ok(false) };
+        let socket = cable::socket(&service.path);
+        if UnixStream::connect(&socket).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            let message = format!("the VM service offers no test network at {}", socket.display());
+            return Err(Refusal::new(Class::Failed, "no_test_network", message).remedy(
+                "it may be of an older version; restart it, which no VM notices: `systemctl restart landfall-vms`",
+            ));
+        }
+        let shared = Arc::clone(self.0.lock().entry(run.token).or_insert_with(|| {
+            let (to_nodes, queued) = mpsc::channel(QUEUE);
+            let mut tasks = JoinSet::new();
+            tasks.spawn(forward(node.clone(), run.token, queued));
+            let (plugged, cables, connections, heard) = Default::default();
+            let switch = Switch::new(adapters(&state, run));
+            Arc::new(Mutex::new(Network { switch, plugged, cables, connections, heard, to_nodes, tasks }))
+        }));
+        let mut network = shared.lock();
+        let adapters = network.switch.plug(vm);
+        if !adapters.is_empty() && network.plugged.insert(vm) {
+            for (number, mac) in adapters {
+                let (cable, queued) = mpsc::channel(QUEUE);
+                network.cables.insert(number, cable);
+                network.tasks.spawn(carry(
+                    Arc::downgrade(&shared),
+                    number,
+                    (socket.clone(), test_vm(test), mac),
+                    queued,
+                ));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Ends the networks whose drills have ended.
+    pub(in crate::failover) fn retain(&self, state: &State) {
+        self.0.lock().retain(|token, _| state.site.active().any(|(_, run)| run.token == *token));
+    }
+
+    /// Passes on what another node has sent.
+    pub fn take(&self, drill: PromotionId, frames: &[(String, Vec<u8>)]) {
+        let Some(network) = self.0.lock().get(&drill).cloned() else { return };
+        let mut network = network.lock();
+        for (segment, frame) in frames {
+            let out = network.switch.take_from_node(segment, frame);
+            network.send(out);
+        }
+    }
+
+    /// The first of `ports` that has answered so far; if none has, they are tried again. `None` without an adapter.
+    pub fn probe(&self, drill: PromotionId, vm: VmId, ports: &[u16]) -> Option<Option<u16>> {
+        let network = self.0.lock().get(&drill).cloned()?;
+        let mut network = network.lock();
+        network.plugged.get(&vm)?;
+        let open = network.switch.open(vm, ports);
+        if open.is_none() {
+            let probes = network.switch.probe(vm, ports);
+            network.send(probes);
+        }
+        Some(open)
+    }
+}
+
+/// Keeps the cable of the adapter `number` connected.
+async fn carry(
+    network: Weak<Mutex<Network>>,
+    number: usize,
+    (socket, copy, mac): (PathBuf, VmId, String),
+    mut queued: mpsc::Receiver<Vec<u8>>,
+) {
+    let take = |frame: Vec<u8>| {
+        let Some(network) = network.upgrade() else { return };
+        let mut network = network.lock();
+        let out = network.switch.take(number, &frame);
+        network.send(out);
+        network.heard.send_replace(());
+    };
+    loop {
+        if let Ok(stream) = cable::connect(&socket, copy, &mac).await {
+            cable::carry(stream, &mut queued, take).await;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn forward(node: Node, drill: PromotionId, mut queued: mpsc::Receiver<(String, Vec<u8>)>) {
+    while let Some(first) = queued.recv().await {
+        let (mut bytes, mut frames) = (first.1.len(), vec![first]);
+        while let Some(next) = (bytes < BATCH_BYTES).then(|| queued.try_recv().ok()).flatten() {
+            bytes += next.0.len() + next.1.len() + 16;
+            frames.push(next);
+        }
+        let (state, live) = (node.state(), sight::live(&node));
+        let testing = state.failovers().filter_map(|vm| Some(vm.test?.node));
+        let others: BTreeSet<_> =
+            testing.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
+        let question = question::member_done(MemberRequest::Frames(drill, frames));
+        join_all(others.into_iter().map(|member| question.answer_of(&node, member, DEADLINE))).await;
+    }
+}

@@ -1,0 +1,161 @@
+//! Ends the runs and branches on this node, by the evidence that the VM service and the files give (R15).
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Command, PromotionId, Replica};
+use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
+use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
+use landfall_replica::folder::closing::{End, Host};
+use landfall_replica::folder::run::has_failovers;
+use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
+use landfall_vm::service::VmRole;
+use tokio::time::timeout;
+
+use super::runs::silent;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::Node;
+use crate::node::blocking::blocking;
+
+/// For so many days a branch stays that expires.
+const EXPIRY_DAYS: u64 = 7;
+
+/// The date of a branch that is made now and expires.
+pub(in crate::failover) fn expiry(node: &Node) -> UnixMillis {
+    UnixMillis(node.outside.clock.wall().0 + EXPIRY_DAYS * node.config.testing.day_ms())
+}
+
+/// Who uses files on this node. The description with which `vm` itself was set aside does not count.
+pub(in crate::failover) async fn uses(node: &Node, vm: VmId) -> Uses {
+    let asked = timeout(SERVICE_DEADLINE, node.vms.service()?.file_uses()).await;
+    let mut uses = asked.unwrap_or_else(|_| Err(silent("say which files its VMs use")))?;
+    uses.retain(|one| one.is_base || !matches!(one.by, User::SetAside(id, _) if id == vm));
+    Ok(uses)
+}
+
+/// The same without the disks of `vm` as it is defined here.
+pub(in crate::failover) async fn uses_of_others(node: &Node, vm: VmId) -> Uses {
+    let mut uses = uses(node, vm).await?;
+    uses.retain(|one| one.is_base || !matches!(one.by, User::Vm(id, _) if id == vm));
+    Ok(uses)
+}
+
+/// What is known of this host when a run ends.
+pub(in crate::failover) async fn host(node: &Node, uses: Uses) -> Result<Host, Refusal> {
+    let own_disks: &[&str] = if node.vms.defines_vms().await? { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
+    Ok(Host { uses, own_disks })
+}
+
+impl Failover {
+    /// Ends the run `id`. If it stays as a branch, the answer says why.
+    pub(in crate::failover) async fn close_run(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        end: End,
+    ) -> Result<Option<Refusal>, Refusal> {
+        let host = host(&self.node, uses(&self.node, replica.vm.id).await).await?;
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
+        self.replicas.record(replica.vm.id, replica.epoch, &store);
+        Ok(kept)
+    }
+
+    /// Ends the failovers whose VM is gone from this node.
+    pub(in crate::failover) async fn close_failovers(
+        &self,
+        replica: &Replica,
+        end: End,
+        uses: Uses,
+    ) -> Result<(), Refusal> {
+        let (vm, host) = (replica.vm.id, host(&self.node, uses).await?);
+        let is_surprise = !matches!(end, End::GaveWay);
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;
+        self.replicas.record(vm, replica.epoch, &store);
+        drop(store);
+        if !replica.is_kept_at(self.node.me) {
+            // The store was opened only for this; copying it or removing the branch needs the folder.
+            self.replicas.close(vm).await;
+        }
+        kept.iter().filter(|_| is_surprise).for_each(|(id, why)| self.announce_branch(replica, *id, why));
+        Ok(())
+    }
+
+    /// Says that files stay which were expected to go.
+    pub(in crate::failover) fn announce_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
+        let (vm, name) = (replica.vm.id, &replica.vm.name);
+        let message = format!(
+            "images of {name} stay as branch {id}, because {}; `landfall failover status {vm}` lists them",
+            why.message
+        );
+        self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
+    }
+
+    /// Removes the branches that have expired, and ends the runs that a VM has left behind. Never ends.
+    pub(in crate::failover) async fn sweep_folders(&self) {
+        let mut rhythm = self.node.rhythm(Duration::from_millis(self.node.config.testing.minute_ms()));
+        loop {
+            rhythm.tick().await;
+            let locations: Vec<PathBuf> =
+                self.node.config.storage.iter().map(|location| location.path.clone()).collect();
+            let Ok((branches, with_runs)) = blocking(move || Ok(found_at(&locations))).await else { continue };
+            let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+            for (vm, branch) in branches.into_iter().filter(|(_, branch)| branch.expires_at.is_some_and(|at| at <= now))
+            {
+                if let Err(refusal) = self.expire(vm, branch, now).await {
+                    tracing::info!(%vm, %refusal, "a branch that has expired stays for now");
+                }
+            }
+            for vm in with_runs.into_iter().filter(|vm| state.replicas.contains(vm) && !state.vm(*vm).is_pinned()) {
+                self.work(vm, |this| async move { this.close_left_runs(vm).await });
+            }
+        }
+    }
+
+    async fn expire(&self, vm: VmId, branch: Branch, now: UnixMillis) -> Result<(), Refusal> {
+        let (id, uses) = (branch.id, uses(&self.node, vm).await);
+        let evidence = blocking(move || match branch.expired(now, &uses) {
+            // Somebody has taken it into use, so it is no longer what was announced to go.
+            Err(why) if why.code != USE_UNKNOWN && !why.is_retryable() => {
+                set_expiry(&branch.folder, None).and(Err(why))
+            }
+            decided => decided,
+        });
+        if self.replicas.remove_branch(vm, id, evidence.await?).await? {
+            let message = format!("branch {id} of VM {vm} has expired, and was removed");
+            self.node.events.record(Happening::info("branch_expired", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
+    }
+
+    /// The VM has migrated to another node of this site, and has left the site from there.
+    async fn close_left_runs(&self, vm: VmId) -> Result<(), Refusal> {
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        let Some(replica) = state.replicas.get(&vm).filter(|_| !state.vm(vm).is_pinned()) else { return Ok(()) };
+        // One that is still here is stopped first, by `given_up`.
+        if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
+            return Ok(());
+        }
+        let uses = uses(&self.node, vm).await?;
+        self.close_failovers(replica, End::Left(Vec::new()), Ok(uses)).await
+    }
+}
+
+/// The branches at the storage `locations`, and the VMs that have the images of a failover there. Blocks.
+fn found_at(locations: &[PathBuf]) -> (Vec<(VmId, Branch)>, BTreeSet<VmId>) {
+    let (mut branches, mut with_runs) = (Vec::new(), BTreeSet::new());
+    for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
+        let name = folder.file_name().to_string_lossy().into_owned();
+        let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
+        branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
+        with_runs.extend((name == vm.to_string() && has_failovers(&folder.path())).then_some(vm));
+    }
+    (branches, with_runs)
+}

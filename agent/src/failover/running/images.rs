@@ -1,0 +1,108 @@
+//! The images of a run, made of a point that is whole: damage that copying finds is repaired out of another copy first.
+//!
+//! A run pins its point, and files in use are not repaired. So a run releases a damaged point, and restarts after the
+//! repair. An overlay copies nothing: its point is read back before the start, or behind it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::{Class, Code, Refusal};
+use tokio::time::{sleep, timeout};
+
+use super::ending::host;
+use super::runs::Wanted;
+use crate::failover::Failover;
+use crate::keep::replicas::SharedStore;
+use crate::node::blocking::blocking;
+use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::closing::End;
+use landfall_replica::folder::proofs::Damage;
+
+/// How often a reading's progress is polled.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The pause after a failed repair of a run's point: another copy may be back by then.
+const REPAIR_PAUSE: Duration = Duration::from_secs(10);
+
+impl Failover {
+    /// Makes the images of a run, or finds them.
+    pub(super) async fn prepare_images(&self, run: &Wanted, store: &SharedStore) -> Result<RunFolder, Refusal> {
+        loop {
+            let (folder, known) = self.begin(run, store).await?;
+            let copies = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
+            if folder.is_made() || !copies || known.is_empty() {
+                match self.make_images(run, folder).await {
+                    Err(refusal) if Code::of(&refusal) == Some(Code::Damaged) => {}
+                    made => return made,
+                }
+            } else {
+                drop(folder);
+            }
+            let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
+            // No VM was registered, so none uses its files.
+            let host = host(&self.node, Ok(Vec::new())).await?;
+            blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
+            if let Err(refusal) = self.repair(run, store, known).await {
+                let mut states = self.node.consensus.watch_state();
+                drop(timeout(REPAIR_PAUSE, states.wait_for(|state| !run.stands(state))).await);
+                return Err(refusal);
+            }
+        }
+    }
+
+    /// Begins the run, which pins its point. Also returns the point's known damage.
+    async fn begin(&self, run: &Wanted, store: &SharedStore) -> Result<(RunFolder, Vec<Damage>), Refusal> {
+        let (id, point, test) = (run.id, run.point, run.test);
+        let mut guard = Arc::clone(store).lock_owned().await;
+        blocking(move || {
+            let folder = guard.begin_run(id, point, test)?;
+            let entry = guard.manifest().point(point.sequence);
+            let known = entry.map_or_else(Vec::new, |entry| guard.damage_of(entry));
+            Ok((folder, known))
+        })
+        .await
+    }
+
+    /// Repairs the point of a run, and refuses if damage remains. Unknown damage is found by reading.
+    async fn repair(&self, run: &Wanted, store: &SharedStore, known: Vec<Damage>) -> Result<(), Refusal> {
+        let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
+        let left = if known.is_empty() {
+            let mut proof = self.replicas.prove(vm, Some(sequence), true).await?;
+            while proof.verified_at.is_none() && proof.damage.is_none() {
+                sleep(CHECK_INTERVAL).await;
+                proof = self.replicas.prove(vm, Some(sequence), false).await?;
+            }
+            proof.damage
+        } else {
+            let entry = store.lock().await.manifest().point(sequence).cloned();
+            let entry = entry.ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
+            let (_, left) = self.replicas.mend_point(&run.replica, &entry, known).await?;
+            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
+            left.first().map(ToString::to_string)
+        };
+        let Some(damage) = left else { return Ok(()) };
+        let message = format!("point {sequence} is damaged, and no other copy has it whole: {damage}");
+        Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
+            "start the other nodes that have a copy; or run `landfall failover cancel VM`, then choose another point",
+        ))
+    }
+
+    async fn make_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
+        self.finish_home(run, &folder).await?;
+        let (this, run) = (self.clone(), run.clone());
+        blocking(move || {
+            let mut progress = |bytes| {
+                if let Some(figures) = this.node.runs.lock().get_mut(&run.replica.vm.id) {
+                    figures.prepared_bytes = bytes;
+                }
+                match run.stands(&this.node.state()) {
+                    true => Ok(()),
+                    false => Err(Refusal::new(Class::Failed, "ended", "the failover was ended meanwhile")),
+                }
+            };
+            folder.make(&|target| run.is_raw(target), &mut progress)?;
+            Ok(folder)
+        })
+        .await
+    }
+}

@@ -1,0 +1,67 @@
+//! The other copies of a replica whose failover is complete: they list what the node that runs the VM lists.
+//!
+//! Completing is final and removes every other point at the node that has the run. A copy that still listed them would
+//! keep an obsolete history and its room.
+
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::Root;
+use landfall_proto::message::rewind::Which;
+use landfall_proto::model::{Command, PointName, PromotionId, PromotionState, Replica};
+use landfall_store::State;
+
+use crate::failover::Failover;
+use crate::node::blocking::blocking;
+use crate::node::rewind;
+use landfall_api::events::Happening;
+use landfall_replica::folder::Manifest;
+
+impl Failover {
+    /// Reduces each copy on this node to the one point from which a failover elsewhere was completed.
+    pub(in crate::failover) fn reconcile_kept(&self, state: &Arc<State>) {
+        let promotions = || state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?)));
+        let completed = promotions().filter(|(_, promotion)| promotion.state == PromotionState::Completed);
+        let elsewhere = completed.filter(|(_, promotion)| promotion.holder != self.node.me);
+        self.kept.lock().retain(|id| promotions().any(|(_, promotion)| promotion.id == *id));
+        for (vm, promotion) in elsewhere {
+            let here = |replica: &&Replica| replica.in_sync.contains(&self.node.me);
+            let Some(replica) = state.replicas.get(&vm).filter(here).cloned() else { continue };
+            let (id, point) = (promotion.id, promotion.point);
+            if !self.kept.lock().contains(&id) {
+                self.work(vm, |this| async move { this.retain_point(&replica, id, point).await });
+            }
+        }
+    }
+
+    async fn retain_point(&self, replica: &Replica, id: PromotionId, point: PointName) -> Result<(), Refusal> {
+        let vm = replica.vm.id;
+        if self.node.state().rewind_span().is_some() {
+            // Only the holder has made the point, if it is a tick.
+            let which = Which::Number(point.sequence);
+            drop(rewind::made(which, |_| self.replicas.make_point(vm, which)).await);
+        }
+        let store = self.replicas.store(replica).await?;
+        let mut guard = store.lock_owned().await;
+        let Some(sequence) = listed_as(guard.manifest(), point) else {
+            // Whatever it lists is of no use beside what runs.
+            drop(guard);
+            let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
+            self.node.proposer.commit(command).await?;
+            let message = format!("the copy of {} here does not list point {}", replica.vm.name, point.sequence);
+            self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));
+            return Ok(());
+        };
+        let guard = blocking(move || guard.retain_only(sequence).map(|()| guard)).await?;
+        self.replicas.record(vm, replica.epoch, &guard);
+        self.kept.lock().insert(id);
+        Ok(())
+    }
+}
+
+/// The number under which a copy lists a point: the same content may have got another one since.
+fn listed_as(manifest: &Manifest, PointName { sequence, root }: PointName) -> Option<u64> {
+    let has = |wanted: &Root, listed: u64| manifest.point(listed).is_some_and(|point| point.root == *wanted);
+    let again = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);
+    if has(&root, sequence) { Some(sequence) } else { again() }
+}

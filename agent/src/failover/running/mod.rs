@@ -1,0 +1,20 @@
+//! Running a replica as a VM, for a test or for good, and ending that.
+//!
+//! - `runs` makes the `images`, registers the VM on this site's `terms` and starts it;
+//! - `network`, `seed_image` and `drill_network` connect it;
+//! - `obstacles` and `rehearsal` say beforehand what would keep it from running, or would change;
+//! - `cancelling` ends a failover, `unwanted` a test, and `ending` removes their files on evidence;
+//! - `kept` has the other copies list what a completed failover has left.
+
+pub(super) mod cancelling;
+pub(super) mod drill_network;
+pub(super) mod ending;
+pub(super) mod images;
+pub(super) mod kept;
+pub(super) mod network;
+pub(super) mod obstacles;
+pub mod rehearsal;
+pub(super) mod runs;
+pub(super) mod seed_image;
+pub(super) mod terms;
+pub(super) mod unwanted;

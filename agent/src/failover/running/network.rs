@@ -1,0 +1,62 @@
+//! Which addresses a run's adapters have: decided once, when it is begun, and kept beside its images.
+//!
+//! Later settings apply to the next failover. A VM keeps the addresses that it was started with, also if it is
+//! restarted after a crash.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use landfall_proto::Refusal;
+use landfall_proto::model::{Adapter, PromotionId, Replica};
+use landfall_store::State;
+use serde::{Deserialize, Serialize};
+
+use super::seed_image;
+use crate::decide::failover::network::AdapterPlan;
+use crate::decide::failover::network::planned;
+use crate::decide::failover::seed::seed;
+use landfall_replica::folder::NetworkPlaces;
+use landfall_replica::image::durable::{self, fault};
+
+/// What a run's adapters have.
+#[derive(Debug)]
+pub(in crate::failover) struct Network {
+    /// The adapters.
+    pub adapters: Vec<Adapter>,
+    /// The image with the guest's addresses; none if nothing is to be changed.
+    pub seed: Option<PathBuf>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Decided {
+    adapters: Vec<Adapter>,
+    seeded: bool,
+}
+
+/// Loads or makes this run's decision. The seed image is written before the record that names it.
+pub(in crate::failover) fn decide(
+    state: &State,
+    replica: &Replica,
+    id: PromotionId,
+    at: &NetworkPlaces,
+) -> Result<Network, Refusal> {
+    let unreadable = |error| fault("read", &at.network, &error);
+    let decided = match fs::read(&at.network) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable(error.into()))?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let plans = planned(state, replica);
+            let seeded = plans.iter().any(AdapterPlan::changes);
+            if seeded {
+                seed_image::write(&at.seed, &seed(id, &plans))?;
+            }
+            let decided = Decided { adapters: plans.iter().map(AdapterPlan::brought_up).collect(), seeded };
+            let bytes = serde_json::to_vec(&decided).map_err(|error| unreadable(error.into()))?;
+            durable::replace(&at.network, &bytes)?;
+            decided
+        }
+        Err(error) => return Err(unreadable(error)),
+    };
+    let Decided { adapters, seeded } = decided;
+    Ok(Network { adapters, seed: seeded.then(|| at.seed.clone()) })
+}

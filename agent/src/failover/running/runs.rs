@@ -1,0 +1,343 @@
+//! Running a replica: at its holder, from a point, for a test or for good.
+//!
+//! A node of kind `directory` starts the command that comes from the primary's cluster: authorizing a primary allows
+//! that. A node of kind `libvirt` never does.
+//!
+//! A VM that is failed over stays at its node: if the node is silent, it may only be cut off, and another node that
+//! started the VM would run it twice.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
+use landfall_proto::model::{
+    FailoverKind, FailoverStep, PointName, PromotionId, PromotionState, Replica, TestRun, VmSpec,
+};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::state::Start;
+use tokio::time::timeout;
+
+use super::network;
+use crate::decide::failover::command;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::blocking::blocking;
+use crate::node::sightings;
+use landfall_api::events::Happening;
+use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::run::{self, OwnDisks};
+use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
+
+/// The end of the name of a test's VM, as in Hyper-V.
+const TEST_NAME: &str = " - Test";
+
+/// What is to run.
+#[derive(Clone)]
+pub(in crate::failover) struct Wanted {
+    pub(in crate::failover) replica: Replica,
+    pub(in crate::failover) id: PromotionId,
+    pub(in crate::failover) point: PointName,
+    pub(in crate::failover) test: bool,
+    /// Whether its other points can go: the failover is complete, and its own point is not being read back.
+    completed: bool,
+    /// Whether its point is read back behind the running VM.
+    verifies: bool,
+}
+
+impl Wanted {
+    /// The VM that the VM service gets to see.
+    fn vm(&self) -> VmId {
+        if self.test { test_vm(self.id) } else { self.replica.vm.id }
+    }
+
+    pub(super) fn is_raw(&self, target: &DiskTarget) -> bool {
+        let image = self.replica.vm.launch.images.iter().find(|image| image.target == *target);
+        image.is_some_and(|image| image.raw)
+    }
+
+    /// Whether it is still what the cluster wants.
+    pub(in crate::failover) fn stands(&self, state: &State) -> bool {
+        let vm = state.vm(self.replica.vm.id);
+        match self.test {
+            true => vm.test.is_some_and(|test| test.id == self.id),
+            false => vm.promotion.is_some_and(|promotion| promotion.id == self.id && !promotion.state.is_over()),
+        }
+    }
+}
+
+/// The UUID of the VM of a test.
+pub fn test_vm(id: PromotionId) -> VmId {
+    VmId(uuid::Builder::from_random_bytes(id.0.to_be_bytes()).into_uuid())
+}
+
+pub(in crate::failover) fn silent(what: &str) -> Refusal {
+    Refusal::new(Class::Unreachable, "vm_service_silent", format!("the VM service takes too long to {what}"))
+        .remedy("`landfall node list` shows the state of its VM service")
+}
+
+impl Failover {
+    /// Returns the tests that are still to be brought up.
+    pub(in crate::failover) fn reconcile_runs(&self, state: &Arc<State>) -> Vec<Wanted> {
+        let mut wanted = Vec::new();
+        for vm in state.failovers() {
+            let test = vm.test.filter(|test| test.node == self.node.me);
+            let Some(replica) = self.replicas.known_history(state, vm.id) else {
+                if let Some(vm) = test.map(|_| vm.id) {
+                    self.work(vm, |this| async move { this.replicas.history(vm).await.map(drop) });
+                }
+                continue;
+            };
+            if let Some(&TestRun { id, point, .. }) = test {
+                wanted.push(Wanted {
+                    replica: state.replica_of_point(&replica, point),
+                    id,
+                    point,
+                    test: true,
+                    completed: false,
+                    verifies: false,
+                });
+            }
+            let Some(promotion) = vm.promotion.filter(|promotion| promotion.holder == self.node.me) else { continue };
+            let (id, point, verifies) = (promotion.id, promotion.point, promotion.kind == FailoverKind::Unplanned);
+            let completed =
+                promotion.state == PromotionState::Completed && !self.replicas.is_verifying(vm.id, point.sequence);
+            let replica = state.replica_of_point(&replica, point);
+            let run = Wanted { replica, id, point, test: false, completed, verifies };
+            if promotion.state.is_over() {
+                let keep = promotion.state == PromotionState::Abandoning;
+                self.work(vm.id, |this| async move { this.take_back(&run, keep).await });
+            } else if let Some(next) = state.moves_in_as(vm.id) {
+                self.work(vm.id, |this| async move { this.move_in(&run, next).await });
+            } else {
+                wanted.push(run);
+            }
+        }
+        self.settled.lock().retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
+        let is_settled = |run: &Wanted| self.settled.lock().contains(&(run.id, run.completed));
+        let (settled, open): (Vec<Wanted>, Vec<Wanted>) = wanted.into_iter().partition(is_settled);
+        // A VM has one step and one fault. Those of its own move or restore count more than those of its test.
+        let is_busy = |vm: VmId| {
+            let record = state.vm(vm);
+            record.is_leaving_or_branched() || record.returning.is_some() || state.site.restore_of(vm).is_some()
+        };
+        settled.iter().filter(|run| !(run.test && is_busy(run.replica.vm.id))).for_each(|run| self.show(run));
+        let (tests, failovers) = open.into_iter().partition(|run| run.test);
+        self.bring_all_up(failovers);
+        tests
+    }
+
+    pub(in crate::failover) fn bring_all_up(&self, runs: Vec<Wanted>) {
+        for run in runs {
+            self.work(run.replica.vm.id, |this| async move { this.bring_up(run).await });
+        }
+    }
+
+    /// Records what the VM service reports of a run.
+    fn show(&self, run: &Wanted) {
+        let Some(report) = self.node.vms.vm(run.vm()) else { return };
+        let step = match report.state {
+            VmState::Running => Step::Running,
+            VmState::Stopped => Step::Stopped,
+        };
+        let vm = run.replica.vm.id;
+        self.step(vm, step, Some(run.vm()));
+        self.fault(vm, report.fault);
+    }
+
+    /// Makes the images, registers the VM and starts it. Every part may be done again.
+    async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
+        let vm = run.replica.vm.id;
+        self.replicas.chosen.forget(vm);
+        self.step(vm, Step::Preparing, Some(run.vm()));
+        if !run.test && self.has_migrated(&run).await? {
+            self.settled.lock().insert((run.id, run.completed));
+            return Ok(());
+        }
+        let store = self.replicas.store(&run.replica).await?;
+        let (id, point, test) = (run.id, run.point, run.test);
+        if !test {
+            let mut guard = Arc::clone(&store).lock_owned().await;
+            let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
+            blocking(move || replicas.make_room(&replica, &mut guard)).await?;
+        }
+        let folder = self.prepare_images(&run, &store).await?;
+        if !test {
+            // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM moves in.
+            self.commit(vm, FailoverStep::Start { id }).await?;
+            if self.node.state().moves_in_as(vm).is_some() {
+                return Ok(());
+            }
+            self.record_life(vm).await?;
+            self.close_moved_out(&run, &store).await?;
+        }
+        let own = folder.own_disks()?.unwrap_or_default();
+        let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
+        let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
+        if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
+            tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
+        }
+        let is_compared = !folder.is_of_branch();
+        let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
+        let (mut guard, now) = (Arc::clone(&store).lock_owned().await, self.node.outside.clock.wall());
+        blocking(move || {
+            if all_raw {
+                // Every byte was compared with its hash while it was copied.
+                if let Some(entry) = guard.manifest().point(point.sequence).filter(|_| is_compared).cloned() {
+                    let known = guard.damage_of(&entry);
+                    guard.take_examined(&entry, now, &[], &known)?;
+                }
+                guard.release_run(id)?;
+            }
+            // An older point may be the only whole one.
+            let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
+            if completed && is_whole { guard.retain_only(point.sequence) } else { Ok(()) }
+        })
+        .await?;
+        if completed || all_raw {
+            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
+        }
+        if !test {
+            // It may have been locked here as a primary, before it came back as a replica.
+            self.set_lock(vm, false).await?;
+        }
+        self.step(vm, Step::Starting, Some(run.vm()));
+        // Its images are ready, so that it starts as soon as its order comes.
+        let mut states = self.node.consensus.watch_state();
+        drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.stands(state)).await);
+        if !run.stands(&self.node.state()) {
+            return Ok(());
+        }
+        self.start(&run, &folder, own).await?;
+        self.settled.lock().insert((id, completed));
+        Ok(())
+    }
+
+    /// Whether this node has started `vm` for the failover `id`, in any boot.
+    pub(in crate::failover) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+        let folders = self.replicas.folders(vm);
+        blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
+    }
+
+    /// Whether the VM of a failover has been started here, and runs on another host now. Before its first start, this
+    /// waits for the end of the old copies at this site.
+    async fn has_migrated(&self, run: &Wanted) -> Result<bool, Refusal> {
+        let vm = run.replica.vm.id;
+        let was_started = self.was_started(vm, run.id).await?;
+        // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
+        if !was_started && self.node.state().lineage(vm).is_none() {
+            return Ok(false);
+        }
+        let elsewhere = sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
+        if was_started {
+            return Ok(elsewhere.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
+        }
+        elsewhere?;
+        self.set_old_copy_aside(vm).await.map(|()| false)
+    }
+
+    async fn start(&self, run: &Wanted, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        // A disk that was added after the point is not in it.
+        let absent: Vec<DiskTarget> =
+            run.replica.vm.disks.iter().map(|disk| disk.target.clone()).filter(|target| !folder.has(target)).collect();
+        let vm = run.replica.vm.clone().without(&absent);
+        let launch = &vm.launch;
+        let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
+            .disks
+            .iter()
+            .filter(|disk| !own.disks.contains(&disk.target))
+            .map(|disk| (disk.target.clone(), folder.image(&disk.target, run.is_raw(&disk.target))))
+            .chain(own.new.clone())
+            .collect();
+        let command = command(launch, &images);
+        let startable = !command.is_empty();
+        let images = images.into_iter().map(|(target, path)| StartupImage { target, path }).collect();
+        let name = match run.test {
+            true => test_name(&run.replica.vm.name)?,
+            false => run.replica.vm.name.clone(),
+        };
+        let (state, replica, id, at) = (self.node.state(), run.replica.clone(), run.id, folder.places());
+        let network = blocking(move || network::decide(&state, &replica, id, &at)).await?;
+        let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
+        let run_as = Some(Startup { test: run.test, command, images, seed: network.seed });
+        let mut terms = self.terms(&run.replica).await?;
+        terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
+        if self.node.vms.abilities().await?.connects_tests {
+            terms.in_drill = self.test_networks.plug(&self.node, vm.id, run.id).await?;
+        }
+        self.register(run, spec, run_as, &terms).await?;
+        let boot = service.boot_id();
+        if self.node.state().start_of(vm.id) == Start::Never && folder.started_in().is_none() {
+            // Stopping it tells the service that it is not to be started when it becomes this node's own.
+            self.stop(service.as_ref(), run.vm()).await?;
+            folder.record_start(&boot)?;
+        }
+        if startable && folder.started_in().as_ref() != Some(&boot) {
+            // It may have been taken back while it waited for its turn.
+            let mut stands = false;
+            let start = async {
+                stands = run.stands(&self.node.state());
+                if stands { service.start(run.vm()).await } else { Ok(()) }
+            };
+            self.in_turn("start a VM", start).await?;
+            if !stands {
+                return Ok(());
+            }
+            folder.record_start(&boot)?;
+            let what = if run.test { "a test of" } else { "the failed-over" };
+            let message = format!("{what} {} runs here from point {}", run.replica.vm.name, run.point.sequence);
+            let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
+            self.node.events.record(event);
+            // A report of before the start would raise the alarm that the VM has stopped.
+            self.node.vms.until_reported(run.vm(), true).await;
+        }
+        Ok(())
+    }
+
+    pub(in crate::failover) async fn register(
+        &self,
+        run: &Wanted,
+        vm: VmSpec,
+        run_as: Option<Startup>,
+        terms: &Terms,
+    ) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
+        let registration = Registration {
+            vm,
+            primary: run.replica.primary.clone(),
+            epoch: run.replica.epoch,
+            folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
+            run: run_as,
+        };
+        self.in_turn("register a VM", service.register_with(&registration, terms)).await
+    }
+
+    pub(in crate::failover) async fn stop(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {
+        match timeout(SERVICE_DEADLINE, service.stop(vm)).await {
+            Ok(Err(refusal)) if refusal.class == Class::NotFound => Ok(()),
+            Ok(done) => done,
+            Err(_) => Err(silent("stop a VM")),
+        }
+    }
+}
+
+/// The name of a test's VM: that of the VM as far as there is room for it.
+fn test_name(vm: &VmName) -> Result<VmName, Refusal> {
+    let kept: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME.len()).collect();
+    format!("{}{TEST_NAME}", kept.trim_end()).parse()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_with_the_longest_name_can_be_tested() {
+        for (name, test) in [("web".to_owned(), "web - Test".to_owned()), ("ä".repeat(100), "ä".repeat(93) + " - Test")]
+        {
+            assert_eq!(test_name(&name.parse().unwrap()).unwrap().as_str(), test);
+        }
+    }
+}

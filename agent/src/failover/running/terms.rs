@@ -1,0 +1,48 @@
+//! The terms on which this site starts another site's VM: whether that site is trusted, and the definition that the VM
+//! had here if this is its home.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
+use landfall_vm::retired::retired_definition;
+use landfall_vm::service::Terms;
+
+use crate::failover::Failover;
+use crate::node::blocking::blocking;
+
+impl Failover {
+    pub(in crate::failover) async fn terms(&self, replica: &Replica) -> Result<Terms, Refusal> {
+        let (state, own) = (self.node.state(), self.retired_here(replica.vm.id).await?);
+        let mut terms = Terms::default();
+        terms.primary = Some(replica.primary.clone());
+        terms.trusted = state.is_trusted(&replica.primary);
+        terms.left_by = state.lineage(replica.vm.id).map(|id| id.to_string());
+        terms.networks = state.allowance(&replica.primary).networks;
+        if let Some(definition) = own.as_ref().or(state.home_definition(replica.vm.id)) {
+            terms.retired = Some(definition.xml.clone());
+            terms.left_from_here = definition.node == self.node.name;
+        }
+        Ok(terms)
+    }
+
+    /// Commits the definition with which `vm` has left this node, so that each node of its home can start it.
+    pub(in crate::failover) async fn share_definition(&self, vm: VmId) -> Result<(), Refusal> {
+        let (state, own) = (self.node.state(), self.retired_here(vm).await?);
+        let is_new = |own: &HomeDefinition| state.home_definition(vm).is_none_or(|known| known.left_by != own.left_by);
+        let fits = |own: &HomeDefinition| state.level >= Level(4) && own.xml.len() <= HOME_DEFINITION_MAX;
+        let Some(definition) = own.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
+        self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
+    }
+
+    /// What this node's VM service has set aside when `vm` last left its home.
+    async fn retired_here(&self, vm: VmId) -> Result<Option<HomeDefinition>, Refusal> {
+        let (state, node) = (self.node.state(), self.node.name.clone());
+        let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
+        let Some((path, left_by)) = path.zip(state.lineage(vm)).filter(|_| state.homes.contains(&vm)) else {
+            return Ok(None);
+        };
+        blocking(move || Ok(retired_definition(&path, vm, left_by).map(|xml| HomeDefinition { left_by, node, xml })))
+            .await
+    }
+}

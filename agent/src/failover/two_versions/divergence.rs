@@ -1,0 +1,163 @@
+//! Two branches of one VM: each cluster notifies the other, and what was decided is carried out.
+//!
+//! The cluster that runs the branch notifies the VM's own cluster while the branch exists, and the latter asks if its
+//! change sets are refused. Once it knows, it stops sending and locks the VM at every node (`locks`); a running VM
+//! continues. An operator decides. If the other branch is kept, the VM is stopped here and the right given up. If this
+//! one is kept, the other cluster drops its own first, and replication resumes after a comparison.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Code, Refusal};
+use landfall_store::State;
+use landfall_store::state::ONLY_FROM_AWAY;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::failover::Failover;
+use crate::node::Node;
+use crate::node::peers;
+use crate::node::question;
+use landfall_api::events::Happening;
+
+/// How often the other cluster is notified of a branch, or asked about one.
+const TELL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The VMs about which a notice or a question is under way.
+pub(in crate::failover) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
+
+impl Failover {
+    pub(in crate::failover) fn reconcile_divergences(&self, state: &Arc<State>) {
+        for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
+            let mine = promotion.holder == self.node.me && stands(promotion) && !planted::is(Bug::BranchNotAnnounced);
+            if mine && self.telling.lock().insert(vm) {
+                let (this, promotion) = (self.clone(), promotion.clone());
+                self.node.tasks.spawn(async move { this.tell_branch(vm, promotion).await });
+            }
+        }
+        for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
+            if let Some(rival) = state.vm(*vm).rival {
+                let (vm, rival) = (*vm, rival.clone());
+                self.work(vm, |this| async move { this.apply_resolution(vm, rival).await });
+            } else if state.vm(*vm).departure.is_none() && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
+                let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
+                self.node.tasks.spawn(async move {
+                    let free = NoticeGuard { this, vm };
+                    if let Err(refusal) = free.this.ask_for_branch(vm, &to).await {
+                        tracing::debug!(%vm, %refusal, "a branch was asked for");
+                    }
+                    sleep(TELL_INTERVAL).await;
+                });
+            }
+        }
+    }
+
+    /// Whether the other cluster refuses what this node sends because the replica is failed over.
+    fn is_refused(&self, vm: VmId) -> bool {
+        let fault = self.senders.figures(vm).and_then(|figures| figures.fault);
+        fault.as_ref().and_then(Code::of) == Some(Code::FailedOver) && !planted::is(Bug::BranchNotAnnounced)
+    }
+
+    /// Notifies the other cluster once, unless the branch ends first: a late notice would be false.
+    async fn tell_branch(&self, vm: VmId, promotion: Promotion) {
+        let free = NoticeGuard { this: self.clone(), vm };
+        let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
+        let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
+        if let Some(peer) = peer {
+            let Promotion { id, parent, point, .. } = promotion;
+            let branch = question::branch(vm, id, parent, point);
+            let is_over = |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && stands(now));
+            tokio::select! {
+                answer = peers::first_answer(&free.this.node, peer, &branch) => {
+                    if let Ok(Err(refusal)) = answer {
+                        tracing::debug!(%vm, %refusal, "the branch is none there");
+                    }
+                }
+                _ = states.wait_for(is_over) => {}
+            }
+        }
+        sleep(TELL_INTERVAL).await;
+    }
+
+    async fn ask_for_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let Some(peer) = state.peers.get(to) else { return Ok(()) };
+        if let Ok(Some((id, parent, point))) = peers::first_answer(&self.node, peer, &question::branches(vm)).await? {
+            let since = self.node.outside.clock.wall();
+            let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
+            self.commit(vm, FailoverStep::Branch(Box::new(rival))).await?;
+        }
+        Ok(())
+    }
+
+    /// Carries out here what was decided about a branch at the other cluster.
+    async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
+        if self.node.state().is_locked(vm) {
+            self.set_lock(vm, true).await?;
+        }
+        self.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
+        if rival.keep == Some(Side::There) && !rival.yielded {
+            if !planted::is(Bug::OldCopyNotStopped) {
+                self.stop_primary(vm).await?;
+                self.stopped(vm).await?;
+            }
+            self.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
+            let message = format!("VM {vm} is given up here: the branch at {} is kept", rival.from);
+            self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));
+            return Ok(());
+        }
+        let look = rival.keep != Some(Side::Here);
+        let state = self.node.state();
+        let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
+        let answer = peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?;
+        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= HISTORY_SINCE {
+            // Otherwise this choice would stand for good, and bar the way home.
+            self.node.proposer.commit(command_of(vm, HistoryStep::Reopen(rival.id))).await?;
+        }
+        match answer? {
+            HandOff::Declined => {
+                self.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
+                let message = format!("the branch of VM {vm} at {} has ended: the VM continues here", rival.from);
+                self.node.events.record(Happening::info("failover_merged", message).vm(vm).node(&self.node.name));
+            }
+            _ => sleep(TELL_INTERVAL).await,
+        }
+        Ok(())
+    }
+}
+
+/// Commits a step that the other site asks for, unless that site is suspect and the step would end the VM here.
+pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+    let command = match node.state().level >= HISTORY_SINCE {
+        true => command_of(vm, HistoryStep::Obey(Box::new(step))),
+        false => {
+            // The probe brings this node's state up to date: the older members cannot check this when they apply it.
+            node.proposer.commit(Command::Probe).await?;
+            node.state().check_obeyed(vm, &step)?;
+            Command::Failover { vm, step: Box::new(step) }
+        }
+    };
+    node.proposer.commit(command).await.map(drop)
+}
+
+/// Whether the branch is there and nobody has decided that it ends.
+pub(crate) fn stands(promotion: &Promotion) -> bool {
+    promotion.order.is_none() && !promotion.state.is_over()
+}
+
+struct NoticeGuard {
+    this: Failover,
+    vm: VmId,
+}
+
+impl Drop for NoticeGuard {
+    fn drop(&mut self) {
+        self.this.telling.lock().remove(&self.vm);
+    }
+}

@@ -1,0 +1,108 @@
+//! After `cluster recover`: asking the other clusters where the right to run each VM is, and answering those that ask.
+//!
+//! The owner asks while a right is unknown, or the other cluster has not learned of an operator's decision. The
+//! answering cluster commits its answer, so the answer is no older than the question. It also closes the releases of
+//! earlier incarnations.
+
+use std::time::Duration;
+
+use landfall_proto::id::{Fqdn, Position, VmId};
+use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, UnknownRight};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::divergence::obey;
+use crate::failover::Failover;
+use crate::node::Node;
+use crate::node::peers;
+use crate::node::question;
+use landfall_api::events::Happening;
+
+/// How often the other cluster is asked: each time it commits an entry.
+const ASK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long one round may ask before it begins anew: a cluster that is gone costs its deadline for every VM.
+const ROUND_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Asks about every right that is unknown, until the task is dropped.
+pub async fn reconcile(node: Node) {
+    let mut round = interval(ASK_INTERVAL);
+    round.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        round.tick().await;
+        let mut states = node.consensus.watch_state();
+        if states.wait_for(|state| state.failovers().any(|vm| vm.unknown_right.is_some())).await.is_err() {
+            return;
+        }
+        node.owning().await;
+        let (begun, state) = (Instant::now(), node.state());
+        let mut silent: Vec<Fqdn> = Vec::new();
+        for record in state.failovers() {
+            let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
+            let (Some(mark), Some(to)) = (record.unknown_right, to) else { continue };
+            match reconcile_one(&node, &state, vm, mark).await {
+                Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
+                Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
+                Ok(()) => {}
+            }
+            if begun.elapsed() > ROUND_DEADLINE {
+                break;
+            }
+        }
+    }
+}
+
+async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: &UnknownRight) -> Result<(), Refusal> {
+    let right = ask(node, state, vm, mark.decided == Some(Side::Here)).await?;
+    if !state.is_settled_by(vm, &right) {
+        return Ok(());
+    }
+    obey(node, vm, FailoverStep::Learn { right }).await?;
+    let here = if node.state().may_run(vm) { "here" } else { "not here" };
+    let message = format!("the other cluster has answered: the right to run VM {vm} is {here}");
+    node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));
+    Ok(())
+}
+
+/// What the other cluster of a VM has committed about the right to run it.
+pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
+    let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+    let before = Position::new(state.incarnation, 0);
+    peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
+}
+
+/// Answers `from`, as its certificate proved it, whose present incarnation began at `before`.
+pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
+    let step = FailoverStep::Account { before, from: from.clone(), contested };
+    match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
+        Ok((Outcome::Right(right), _)) => ControlAnswer::Right(right),
+        Ok(_) => ControlAnswer::Refused(Refusal::new(
+            Class::Failed,
+            "protocol",
+            "the outcome does not match the question about the right",
+        )),
+        Err(refusal) => ControlAnswer::Refused(refusal),
+    }
+}
+
+impl Failover {
+    /// Stops each VM that an operator has assigned to the other cluster.
+    pub(in crate::failover) fn reconcile_given_up(&self, state: &State) {
+        for vm in state.failovers() {
+            let Some(&mark) = vm.unknown_right.filter(|mark| mark.decided == Some(Side::There)) else { continue };
+            if vm.primary.is_some_and(|primary| primary.sender == Some(self.node.me)) && !vm.is_leaving_or_branched() {
+                let vm = vm.id;
+                self.work(vm, |this| async move {
+                    this.set_lock(vm, true).await?;
+                    match this.node.state().vm(vm).unknown_right == Some(&mark) {
+                        true => this.stop_primary(vm).await,
+                        false => Ok(()),
+                    }
+                });
+            }
+        }
+    }
+}
