@@ -68,12 +68,12 @@ fn disks_come_grow_and_go_and_one_that_is_left_out_is_reported() {
     oracle.write(&machine, "vda");
     oracle.arrives(&r, "a disk that cannot be replicated");
 
-    let later = machine.image("vdd", "4M");
+    let later = machine.image("later", "4M");
     eventually(LONG, "another disk", || {
-        host.try_virsh(&["attach-disk", MAIL, path(&later), "vdd", "--subdriver", "qcow2"])
+        host.try_virsh(&["attach-disk", MAIL, path(&later), "vdb", "--subdriver", "qcow2"])
     });
-    oracle.resize("vdd", 4 * MIB);
-    oracle.write(&machine, "vdd");
+    oracle.resize("vdb", 4 * MIB);
+    oracle.write(&machine, "vdb");
     oracle.arrives(&r, "a disk after one that is left out");
     let plan = p.first().call(["failover", "planned", MAIL, "--dry-run"]);
     assert!((plan.stdout + &plan.stderr).contains("would move without a disk"));
