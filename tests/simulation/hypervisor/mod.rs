@@ -248,6 +248,13 @@ impl Hypervisors {
         if domain.saved_with.as_ref().is_some_and(|disks| domain.definition.read().as_ref() != Ok(disks)) {
             self.fault(format!("the saved memory of {} is resumed on other disks", domain.definition.name));
         }
+        // A careful admin who starts it on another host discards the memory that was saved of it.
+        let others = self.hosts.iter_mut().filter_map(|other| other.domains.get_mut(&vm));
+        for other in
+            others.filter(|other| domain.role == VmRole::Primary && other.definition.disks == domain.definition.disks)
+        {
+            other.saved_with = None;
+        }
         if let Err(fault) = domain.definition.read().and_then(|disks| self.judge_start(host, &domain, disks)) {
             self.fault(format!("on {}: {fault}", self.hosts[host].name));
         }
