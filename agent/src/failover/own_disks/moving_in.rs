@@ -1,6 +1,6 @@
 //! A VM that was failed over to its home moves into its own images: it is shut down, and its images become a point.
 //!
-//! A new failover begins from that point, which `homecoming` writes into them. Until that is committed the VM can start
+//! A new failover begins from that point, which `failback` writes into them. Until that is committed the VM can start
 //! again as it was, and its former images go only after the new failover has its own.
 
 use std::sync::Arc;
