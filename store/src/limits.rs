@@ -116,3 +116,8 @@ pub const ARRIVALS: usize = 48;
 
 /// Points of a VM whose arrival is remembered: more than a replica lists.
 pub const DATES: usize = 64;
+
+/// Changes of a VM's disks that are remembered. No disk of an older point is known then.
+pub const DISK_CHANGES: usize = 64;
+/// Times that a VM has run at the site of its points, and that are remembered.
+pub const STAYS: usize = 32;

@@ -4,7 +4,7 @@ use landfall_kit::process::eventually;
 
 use crate::job::Job;
 use crate::life::small_vm;
-use crate::machine::{image, path};
+use crate::machine::{Machine, image, path};
 use crate::site;
 use crate::stage::{LONG, MAIL, clusters, paused, replicated};
 
@@ -70,4 +70,38 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
         assert_eq!(unmarked, ["virtnbdbackup.0", "virtnbdbackup.1", "virtnbdbackup.2"], "{marks}");
         host.virsh(&["create", path(&definition), "--paused"]);
     });
+}
+
+#[test]
+fn a_commit_into_the_points_below_a_failover_is_refused_or_else_noticed() {
+    let Some(site) = site("a commit into the points below a failover", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = clusters(&site);
+    let r1 = r.first();
+    let (machine, mut oracle) = small_vm(&site, home);
+    replicated(&r, &p);
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write");
+    p.first().lose();
+    home.kill_qemu(MAIL);
+    r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);
+    let failed_over = Machine::at(&site, away, MAIL);
+    failed_over.write("vda", 0x33, "1M 1M");
+    let commit = ["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"];
+    away.refuses(&commit, "lock");
+
+    // The lock ends with the agent.
+    r1.kill_agent();
+    away.virsh(&commit);
+    r1.start();
+    eventually(LONG, "the finding", || r1.call_within(LONG, ["doctor"]).stdout.contains("are lost on this node"));
+    let listed = away.virsh(&["domblklist", MAIL]);
+    let disk = listed.split_whitespace().find(|word| word.ends_with(".qcow2")).unwrap();
+    let has_write = |file: &str| away.run("qemu-io", &["-U", "-r", "-c", "read -P 0x33 1M 1M", file]);
+    r1.cli(["failover", "complete", MAIL]);
+    r1.restart_agent();
+    eventually(LONG, "the finding again", || r1.call_within(LONG, ["doctor"]).stdout.contains("are lost on this node"));
+    has_write(disk);
+    let points = r1.cli(["point", "list", MAIL]);
+    assert!(points.as_array().unwrap().iter().all(|point| point["state"] == "damaged"), "{points}");
 }

@@ -22,10 +22,6 @@ const TICKS: u64 = 8;
 struct Rewind;
 
 impl Wants for Rewind {
-    fn wants(&self, _: u64) -> bool {
-        false
-    }
-
     fn rewind(&self) -> Option<Duration> {
         Some(Duration::from_secs(14 * 86_400))
     }

@@ -64,7 +64,7 @@ impl Hosts for Simulated {
         let id = VmId(uuid::Uuid::from_slice(&blake3::hash(name.as_bytes()).as_bytes()[..16]).unwrap());
         let image = self.folder(name).join("vda.raw");
         let mut hypervisors = self.hypervisors.lock();
-        images::create(&image, hypervisors.now());
+        images::create(&image, 1, hypervisors.now());
         let disks = [("vda".to_owned(), image.clone())].into();
         hypervisors.define(host, Definition { id, name: name.to_owned(), disks, autostart: false });
         Vm { id, image }

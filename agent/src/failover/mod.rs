@@ -41,6 +41,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use own_disks::debts::settle as settle_debt;
 pub(crate) use reversal::where_it_ran::last_written;
 pub(crate) use reversal::where_it_runs::ask_to_keep;
 pub use running::runs::test_vm;
@@ -85,6 +86,8 @@ pub struct Failover {
     strays: hosts::strays::Strays,
     telling: two_versions::divergence::Telling,
     homecomings: own_disks::failback::Homecomings,
+    asked_to_stop: own_disks::debts::AskedToStop,
+    guards: running::guarding::Guards,
     /// The test networks of drills.
     pub test_networks: running::drill_network::TestNetworks,
 }
@@ -92,10 +95,22 @@ pub struct Failover {
 impl Failover {
     /// Nothing is done yet; [`Failover::run`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
-        let (busy, settled, kept) = (Arc::default(), Arc::default(), Arc::default());
-        let (locks, strays, telling, homecomings, test_networks) = Default::default();
-        let turns = Arc::new(Semaphore::new(SERVICE_TURNS));
-        Self { node, replicas, senders, busy, settled, kept, turns, locks, strays, telling, homecomings, test_networks }
+        Self {
+            node,
+            replicas,
+            senders,
+            busy: Arc::default(),
+            settled: Arc::default(),
+            kept: Arc::default(),
+            turns: Arc::new(Semaphore::new(SERVICE_TURNS)),
+            locks: Default::default(),
+            strays: Default::default(),
+            telling: Default::default(),
+            homecomings: Arc::default(),
+            asked_to_stop: Arc::default(),
+            guards: Default::default(),
+            test_networks: Default::default(),
+        }
     }
 
     /// Does what is to be done, until the task is dropped.
@@ -109,6 +124,7 @@ impl Failover {
             () = self.look_for_obstacles() => {}
             () = self.sweep_folders() => {}
             () = self.watch_bars() => {}
+            () = self.watch_points() => {}
             () = self.bar_replicas() => {}
             () = two_versions::old_copies::notify(&self.node) => {}
             () = self.reconcile() => {}
@@ -136,6 +152,7 @@ impl Failover {
             self.reconcile_divergences(&now);
             self.reconcile_given_up(&now);
             self.reconcile_restores(&now);
+            self.reconcile_debts(&now);
             // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
             self.bring_all_up(tests);
             self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover() || now.site.restore_of(*vm).is_some());

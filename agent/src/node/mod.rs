@@ -10,6 +10,7 @@ pub mod confirm;
 pub mod disk_formats;
 pub mod exclusion;
 pub mod gate;
+pub(crate) mod half_written;
 pub mod heard;
 pub mod lease;
 pub mod levels;

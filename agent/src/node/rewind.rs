@@ -25,7 +25,8 @@ pub type Made = (Point, Vec<(DiskSpec, Root)>);
 pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
     let (state, to) = (node.state(), &primary.to);
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    if peer.list.level.0 < Level(5) {
+    let is_new = matches!(asked, RewindRequest::Disks(..) | RewindRequest::SameDisks(..) | RewindRequest::Holds(_));
+    if peer.list.level.0 < Level(if is_new { 6 } else { 5 }) {
         return Err(Refusal::new(Class::Refused, "older_version", format!("{to} has nodes that are too old for this"))
             .remedy("upgrade them; `landfall cluster status` there shows them"));
     }

@@ -10,7 +10,9 @@ use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
-use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailQuery, TrailStatus, VmRestore};
+use landfall_api::shapes::rewind::{
+    PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
+};
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
@@ -224,6 +226,14 @@ impl SiteOperations for Agent {
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
         let parts = self.parts()?;
         site::restoring::begin(&parts, &vm, request, format!("{caller} at {}", parts.node.name)).await
+    }
+
+    async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
+        rewinding::holds(&self.parts()?, &vm).await
+    }
+
+    async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
+        crate::vms::actions::unbarring::unbar(&self.parts()?, &vm, request).await
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {

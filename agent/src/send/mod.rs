@@ -26,6 +26,7 @@ mod clock;
 mod flight;
 mod folder;
 mod hold;
+mod identity;
 mod locating;
 mod moved;
 pub(crate) mod on_demand;
@@ -37,6 +38,7 @@ mod progress;
 pub mod record;
 mod roles;
 pub mod room;
+mod scanning;
 pub mod session;
 mod slices;
 mod untracking;
@@ -134,6 +136,7 @@ struct SenderState {
     /// Whether the guest is frozen for this cycle on request.
     is_freeze_asked: bool,
     outdated: Option<outdated::Outdated>,
+    announcement: Option<identity::Announcement>,
     application: crate::decide::send::application::History,
     patience: crate::decide::send::patience::Patience,
 }
@@ -185,6 +188,7 @@ impl Sender {
             tracked: None,
             is_freeze_asked: false,
             outdated: None,
+            announcement: None,
             application: Default::default(),
         };
         self.show_points(&line);

@@ -32,6 +32,8 @@ use super::written::{Written, set_mark};
 use super::{EXTENTS_AHEAD, Sender, left_out};
 use crate::decide::send::resync::Indexes;
 use crate::node::blocking::blocking;
+use crate::node::half_written::{half_written, is_half_written};
+use landfall_proto::planted::{self, Bug};
 use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::image::tree::Hash;
 use landfall_replica::image::{Baseline, Comparison, HashIndex, LastScan, Question, scan, send_ranges, zeroes};
@@ -46,6 +48,9 @@ pub(super) async fn base(
     known: Option<PointContent>,
     session: &mut Session,
 ) -> Result<(Base, Written), Trouble> {
+    if is_half_written(&sender.node, sender.primary.vm.id) && !planted::is(Bug::HalfRestoredSent) {
+        return Err(Trouble::Here(half_written(sender.primary.vm.id)));
+    }
     let now = sender.node.vms.vm(sender.primary.vm.id);
     if let Some(refusal) = now.and_then(|now| format_change(&sender.primary.vm, &now.vm)) {
         return Err(Trouble::Here(refusal));

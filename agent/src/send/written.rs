@@ -156,7 +156,8 @@ impl Sender {
         let unknown = begun.1.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
         self.sender_folder.note_unknown(unknown.collect(), begun.1.frozen.run, written.since.is_some());
         let is_tracked = begun.1.views.iter().any(|view| view.is_tracked());
-        let subject = Subject { vm: self.primary.vm.id, disks, base, sequence, record: &line.record, written };
+        let announcement = self.announcement(&mut line.announcement, &begun.1);
+        let subject = Subject { primary: &self.primary, announcement, base, sequence, record: &line.record, written };
         let (clock, began) = (&self.node.outside.clock, self.node.outside.clock.now());
         let captured = capture(&self.node, &self.sender_folder, subject, begun).await;
         let captured = captured.map_err(|why| line.patience.explain(why, hold, clock.now().since(began)))?;

@@ -153,7 +153,7 @@ impl<'p> Driver<'p> {
                 let signs = self.signs(&state, run).await;
                 let orders = self.decide(&state, run, &signs, |situation| situation.orders());
                 let has_steps =
-                    run.arrives && run.goal != Goal::Restore && (has_steps || state.site.awaits_steps(self.number));
+                    run.arrives && !run.goal.is_restore() && (has_steps || state.site.awaits_steps(self.number));
                 Some((if has_steps { among(&state, self.number, run, orders) } else { orders }, self.interval(run)))
             });
             let mut done = Vec::new();
@@ -253,6 +253,7 @@ impl<'p> Driver<'p> {
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
             }
             (Order::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
+            (Order::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.go_back(row)).await,
             (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,
             (Order::Verify(_), Some(row)) => (row, (self.verify(state, row).await?, None)),
             (Order::Reroute(vm), Some(_)) => {
@@ -301,6 +302,22 @@ impl<'p> Driver<'p> {
                 SiteChange::Advance { run: self.number, vm, from: row.progress.step, progress, step: Some(step.into()) }
             }
         })
+    }
+
+    /// Starts the VM of a restore again from the point of its plan.
+    async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
+        let node = &self.parts.node;
+        let planned = row.progress.point.ok_or_else(|| starting::no_point(None))?;
+        let rewind = failover::history::rewind(self.parts, row.vm, planned.sequence, true).await?;
+        if rewind.point != planned {
+            return Err(crate::decide::site::way_back::other_content(planned.sequence));
+        }
+        let note = format!(
+            "what it had written stays as a branch until it is discarded: `landfall failover status {}`",
+            row.vm
+        );
+        let progress = Progress { note: Some(note), ..row.progress.at(RunStep::Starting, node.outside.clock.wall()) };
+        commit(node, SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind))).await
     }
 
     async fn verify(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {

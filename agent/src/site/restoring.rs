@@ -1,56 +1,78 @@
 //! `vm restore`: its plan, and beginning it. No request of a peer leads here.
+//!
+//! | the VM | the point | the way |
+//! |---|---|---|
+//! | is replicated | is at the other site | [`Goal::Restore`]: the differences are written into its images |
+//! | is failed over, or has moved here since | is at this site | [`Goal::Rewind`]: it starts again from that point |
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::message::control::PointState;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Level;
+use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Goal, Primary, Progress, PromotionId, RunOptions, SiteRun};
+use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
-use crate::decide::keep::dating::name_of;
-use crate::decide::vms::verb::HISTORY_SINCE;
+use crate::decide::keep::dating::{self, name_of};
+use crate::decide::site::way_back::{self, Arrival};
+use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::rewind;
-use crate::vms::actions::failover::confirm_name;
+use crate::vms::actions::failover::{confirm_name, history};
 use crate::vms::actions::rewinding;
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{name, resolve};
+
+/// How a VM gets a point.
+struct Way {
+    goal: Goal,
+    /// The point, and the node that does the work.
+    progress: Progress,
+    /// What that node says of the VM's disks.
+    notes: Vec<String>,
+}
 
 /// Plans a restore and begins it. If the same one is under way, that is the answer.
 pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: String) -> Result<RunStatus, Refusal> {
     let node = &parts.node;
     known_everywhere(node, "`vm restore`", HISTORY_SINCE)?;
-    let which = PointChoice { before: request.before, point: request.point }.which()?;
-    let (vm, state, now) = (resolve(node, vm).await?, node.state(), node.outside.clock.wall());
-    let (primary, before) = (rewinding::sent(&state, vm, "vm restore")?, request.before.map(|time| time.0));
+    let before = request.before.map(|time| time.0);
+    let which =
+        PointChoice { before: request.before.filter(|_| request.point.is_none()), point: request.point }.which()?;
+    let vm = resolve(node, vm).await?;
+    let state = node.state();
+    let now = node.outside.clock.wall();
     if let Some(time) = before.filter(|time| *time > now) {
         return Err(Refusal::invalid("before", &Utc(time).to_string(), "give a time that has passed"));
     }
-    if let Some((number, run, row)) = state.site.restore_of(vm) {
-        let point = row.progress.point.map_or(0, |point| point.sequence);
-        if which == Which::Number(point) || (before.is_some() && run.options.before == before) {
-            return status(parts, RunSelector(Some(number)));
-        }
-        let message = format!("{} is being restored to point {point}, as run {number}", row.name);
-        let remedy = format!("`landfall vm restore {vm} --point {point}` watches that; repeat this once it has ended");
-        return Err(Refusal::new(Class::Refused, "other_options", message).remedy(remedy));
+    if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
+        return status(parts, RunSelector(Some(number)));
     }
-    state.refuse_restore(vm)?;
-    confirm_name(primary.vm.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
-    let mut row = Selection::default().row(&state, &primary.vm);
-    let notes;
-    (row.progress, notes) = Box::pin(prepare(parts, &state, primary, which)).await?;
+    let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
+    if arrival.is_none() {
+        rewinding::sent(&state, vm, "vm restore")?;
+        state.refuse_restore(vm)?;
+    }
+    let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
+    confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
+    let way = match arrival {
+        Some(arrival) => Box::pin(from_here(parts, &state, vm, arrival, which)).await?,
+        None => Box::pin(from_there(parts, &state, vm, which)).await?,
+    };
+    let mut row = Selection::default().row(&state, spec);
+    row.progress = way.progress;
     let run = SiteRun {
         token: PromotionId(node.outside.random.u128()),
-        goal: Goal::Restore,
-        peer: primary.to.clone(),
+        goal: way.goal,
+        peer: peer.clone(),
         arrives: true,
         by,
         options: RunOptions { before, ..RunOptions::default() },
@@ -61,19 +83,19 @@ pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: Strin
         vms: vec![row],
         findings: None,
     };
-    let notes = notes.into_iter().map(|note| (vm, note)).collect();
+    let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
     let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
     if request.dry_run { Ok(planned(parts, &state, plan)) } else { commit_plan(parts, plan).await }
 }
 
-/// The point and the node of a restore, and what that node says of the VM's disks.
-async fn prepare(
-    parts: &Parts,
-    state: &State,
-    primary: &Primary,
-    which: Which,
-) -> Result<(Progress, Vec<String>), Refusal> {
-    let (vm, sender) = (primary.vm.id, primary.sender.unwrap_or(parts.node.me));
+fn progress_to(point: &Point) -> Progress {
+    Progress { point: Some(name_of(point)), taken_at: Some(point.taken_at), ..Progress::default() }
+}
+
+/// A point of the other site.
+async fn from_there(parts: &Parts, state: &State, vm: VmId, which: Which) -> Result<Way, Refusal> {
+    let primary = rewinding::sent(state, vm, "vm restore")?;
+    let sender = primary.sender.unwrap_or(parts.node.me);
     rewinding::check_label(parts, primary, true).await?;
     let (point, disks) = rewind::made(which, |asked| rewind::ask(&parts.node, primary, asked)).await?;
     if point.state == PointState::Damaged {
@@ -83,6 +105,48 @@ async fn prepare(
     let RewindAnswer::Notes(notes) = rewinding::ask(parts, sender, vm, RewindRequest::Plan(disks)).await? else {
         return Err(mismatched("its node"));
     };
-    let (node, taken_at) = (Some(name(state, sender)), Some(point.taken_at));
-    Ok((Progress { node, point: Some(name_of(&point)), taken_at, ..Progress::default() }, notes))
+    Ok(Way {
+        goal: Goal::Restore,
+        progress: Progress { node: Some(name(state, sender)), ..progress_to(&point) },
+        notes,
+    })
+}
+
+/// A point that this site has from before the VM's `arrival`.
+async fn from_here(parts: &Parts, state: &State, vm: VmId, arrival: Arrival, which: Which) -> Result<Way, Refusal> {
+    let point = match which {
+        Which::Before(time) => own_point(parts, state, vm, arrival, time).await,
+        Which::Number(_) => rewinding::made_here(parts, vm, which).await,
+    };
+    let point = match point {
+        // The other site may have had points of it before.
+        Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
+            state.refuse_restore(vm)?;
+            return from_there(parts, state, vm, which).await;
+        }
+        found => found?,
+    };
+    known_everywhere(&parts.node, "`vm restore` to a point of this site", Level(6))?;
+    state.refuse_rewind(vm)?;
+    let rewind = history::rewind(parts, vm, point.sequence, false).await?;
+    let node = Some(name(state, rewind.node));
+    state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
+    Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes: Vec::new() })
+}
+
+/// The newest point by `time` that the VM descends from.
+async fn own_point(
+    parts: &Parts,
+    state: &State,
+    vm: VmId,
+    arrival: Arrival,
+    time: UnixMillis,
+) -> Result<Point, Refusal> {
+    arrival.refuse_later(vm, time)?;
+    let point = rewinding::made_here(parts, vm, Which::Before(time)).await?;
+    dating::refuse_during_stay(state, vm, time, &point)?;
+    match arrival.from.filter(|from| *from < point.sequence) {
+        Some(from) => rewinding::made_here(parts, vm, Which::Number(from)).await,
+        None => Ok(point),
+    }
 }

@@ -47,7 +47,9 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
         row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
     let may_start_again = is_about_to_stop && !parts.failover.has_unlocked(vm);
-    let running = parts.node.vms.vms().map(|reports| reports.iter().any(runs));
+    // One that is owed a start counts as running, so that it is started after this run.
+    let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
+    let running = parts.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
     let leaving = state.primaries.get(&vm).filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());

@@ -113,7 +113,7 @@ async fn tick_of(parts: &Parts, replica: &Replica, time: UnixMillis) -> Result<O
     };
     match found {
         Ok(RewindAnswer::Point(tick, _)) => Ok(Some(tick)),
-        Err(silent) if silent.class == Class::Unreachable => Err(silent),
+        Err(why) if why.class == Class::Unreachable || why.code == dating::SHOWN_TWICE => Err(why),
         _ => Ok(None),
     }
 }

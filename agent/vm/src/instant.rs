@@ -87,6 +87,10 @@ pub struct Instant {
     /// off for another reason than its lock.
     #[serde(default)]
     pub may_be_outdated: bool,
+    /// The images that the VM itself has at this instant, of which [`Frozen::images`] may be clones. Empty if the
+    /// service does not say.
+    #[serde(default)]
+    pub originals: Vec<crate::service::Image>,
 }
 
 impl From<Frozen> for Instant {
@@ -98,6 +102,7 @@ impl From<Frozen> for Instant {
             at_rest_micros: 0,
             has_migrated: false,
             may_be_outdated: false,
+            originals: Vec::new(),
         }
     }
 }

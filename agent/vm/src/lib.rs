@@ -17,7 +17,7 @@ pub mod libvirt;
 pub mod loopback;
 pub mod naming;
 mod processes;
-mod qemu_locks;
+pub mod qemu_locks;
 pub mod retired;
 pub mod service;
 pub mod site;

@@ -24,6 +24,12 @@ pub(crate) fn is_written(image: &Path) -> bool {
     image.is_file() && File::open(image).is_ok_and(|file| is_locked(&file, USED + WRITES) == Ok(true))
 }
 
+/// Keeps every QEMU from opening `image` for writing, until what is returned is dropped. `None` if its file system has
+/// no such locks. Blocks.
+pub fn refuse_writers(image: &Path) -> Option<File> {
+    File::open(image).ok().filter(|file| set(file, libc::F_RDLCK, REFUSED + WRITES).is_ok())
+}
+
 pub(crate) fn set(file: &File, kind: i32, byte: i64) -> Result<(), Errno> {
     fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(kind, byte))).map(drop)
 }

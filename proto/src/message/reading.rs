@@ -100,6 +100,8 @@ impl Note {
             "addresses_not_set",
             "trail_short",
             "trail_damaged",
+            "start_overdue",
+            "points_overwritten",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, NodeName, Root, UnixMillis, VmId};
+use crate::level::Form;
 use crate::message::data::DataRequest;
 use crate::message::point::Point;
-use crate::model::{DiskSpec, Label, PointName};
+use crate::model::{DiskSpec, HeldPoint, Label, PointName, SameDisk, SeenDisk};
 use crate::refusal::Refusal;
 
 /// The most rows of one listing, which fit into a control frame. An hour of 5 s cycles has fewer ticks.
@@ -47,6 +48,12 @@ pub enum RewindRequest {
     Create(String, u64),
     /// What would a restore of these disks do? Only from a member, to the sender.
     Plan(Vec<(DiskSpec, Root)>),
+    /// The point of this number, which is about to be sent, has these disks. Only from its primary.
+    Disks(Form<6>, u64, Vec<SeenDisk>),
+    /// Which disks of the point with this root does the newest point still have?
+    SameDisks(Form<6>, Root),
+    /// Why does each point stay?
+    Holds(Form<6>),
 }
 
 /// The answer to a [`RewindRequest`].
@@ -59,10 +66,14 @@ pub enum RewindAnswer {
     Point(Point, Vec<(DiskSpec, Root)>),
     /// To Make: not yet.
     Making,
-    /// To Label.
+    /// To Label and Disks.
     Done,
     /// To Plan, a sentence each.
     Notes(Vec<String>),
+    /// To SameDisks, with the root of the newest point.
+    SameDisks(Form<6>, Root, Vec<SameDisk>),
+    /// To Holds, oldest first.
+    Holds(Form<6>, Vec<HeldPoint>),
 }
 
 /// The past of a VM as one node has it.

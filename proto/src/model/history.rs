@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, StorageName, TrustGroup, UnixMillis, VmId};
-use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return};
+use crate::level::Form;
+use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, TakenIn};
 use crate::refusal::Refusal;
 
 /// A step of one VM that agents know since level 5.
@@ -47,6 +48,8 @@ pub enum HistoryStep {
     /// The VM that was failed over to its home is off for a failback, and this point has all that it wrote. It goes on
     /// from there, in its own images.
     MoveIn(PointName),
+    /// [`FailoverStep::Returned`] for this failover, with what the holder has found of the old disks.
+    TakenIn(Form<6>, PromotionId, TakenIn),
 }
 
 /// What a site still has of a VM that has left it by a failover, and that it keeps no replica of.

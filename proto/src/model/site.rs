@@ -7,7 +7,7 @@ use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, V
 use crate::level::{Form, Level};
 use crate::model::{
     Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, Moment, NetworkRule, PointName, Profile,
-    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, StepOutcome, VmPlan,
+    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, StepOutcome, VmPlan,
 };
 use crate::refusal::Refusal;
 
@@ -27,12 +27,18 @@ pub enum Goal {
     Drill,
     /// One VM gets an older state in its own images, at its own site.
     Restore,
+    /// A restore of a VM that has come to this site: it starts again from a point that this site has.
+    #[cfg_attr(feature = "schema", schemars(skip))]
+    Rewind,
 }
 
 impl Serialize for Goal {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if *self == Self::Restore && !serializer.is_human_readable() {
-            crate::level::need(Level(5));
+        match self {
+            _ if serializer.is_human_readable() => {}
+            Self::Restore => crate::level::need(Level(5)),
+            Self::Rewind => crate::level::need(Level(6)),
+            Self::Failover | Self::Move | Self::Failback | Self::Drill => {}
         }
         serializer.serialize_unit_variant("Goal", *self as u32, self.word())
     }
@@ -46,8 +52,13 @@ impl Goal {
             Self::Move => "move",
             Self::Failback => "failback",
             Self::Drill => "drill",
-            Self::Restore => "restore",
+            Self::Restore | Self::Rewind => "restore",
         }
+    }
+
+    /// Whether it is one of the two ways of `vm restore`.
+    pub fn is_restore(self) -> bool {
+        matches!(self, Self::Restore | Self::Rewind)
     }
 
     /// Whether both sites take part, each with a run of its own.
@@ -365,4 +376,12 @@ pub enum SiteChange {
     Unlabel(Form<5>, VmId, Vec<PointName>),
     /// This node moves the restore of this number on, from this step.
     Restored(Form<5>, MemberId, u64, RunStep, Box<Progress>),
+    /// From the point of this number on, this replica has these disks.
+    Disks(Form<6>, VmId, u64, Vec<SeenDisk>),
+    /// This node is about to shut this VM down for this move or restore, so the VM is owed a start.
+    Owe(Form<6>, MemberId, VmId, PromotionId),
+    /// The start that this move or restore has owed this VM is owed no more.
+    Settle(Form<6>, VmId, PromotionId),
+    /// The half written images of this VM are whole again, or an operator gives them up.
+    Unbar(Form<6>, VmId),
 }

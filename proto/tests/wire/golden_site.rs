@@ -12,8 +12,9 @@ use landfall_proto::message::site::{
 };
 use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
-    HistoryStep, Label, Loss, Moment, NetworkRule, Profile, Progress, Protection, Proven, Readdressing, Rewind,
-    RuleServers, RunOptions, RunStep, RunVm, SiteChange, SiteRun, StepFile, StepOutcome, VmPlan,
+    HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule, Overlap, Profile, Progress,
+    Protection, Proven, Readdressing, Rewind, RuleServers, RunOptions, RunStep, RunVm, SameDisk, SeenDisk, SiteChange,
+    SiteRun, StepFile, StepOutcome, TakenIn, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, vm};
@@ -110,7 +111,19 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Label(Form, vm(), label()),
         SiteChange::Unlabel(Form, vm(), vec![point_name()]),
         SiteChange::Restored(Form, MemberId::from_number(3), 1, RunStep::Stopped, Box::default()),
+        SiteChange::Disks(Form, vm(), 5, seen_disks()),
+        SiteChange::Owe(Form, MemberId::from_number(3), vm(), promotion_id()),
+        SiteChange::Settle(Form, vm(), promotion_id()),
+        SiteChange::Unbar(Form, vm()),
     ]
+}
+
+fn seen_disks() -> Vec<SeenDisk> {
+    vec![SeenDisk {
+        target: "vda".parse().unwrap(),
+        image: Some(ImageName::of("/db.qcow2".as_ref())),
+        keeps_data: true,
+    }]
 }
 
 fn guest_networks() -> Vec<(VmId, GuestNetwork)> {
@@ -141,7 +154,7 @@ fn rewind() -> Box<Rewind> {
     })
 }
 
-fn history_steps() -> [HistoryStep; 10] {
+fn history_steps() -> [HistoryStep; 11] {
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
@@ -159,6 +172,7 @@ fn history_steps() -> [HistoryStep; 10] {
             holder: node,
         },
         HistoryStep::MoveIn(point),
+        HistoryStep::TakenIn(Form, id, TakenIn { point: 5, is_abandoned: true, disks: seen_disks() }),
     ]
 }
 
@@ -284,7 +298,7 @@ fn sites_and_their_runs() {
     );
     use ConnectionVerb::{Close, Open, Receive, Send, Try};
     check_all("connection_verb", &[Try(80), Open(80), Send(3, 9, vec![1]), Receive(3, 9), Close(3)]);
-    check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill, Goal::Restore]);
+    check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill, Goal::Restore, Goal::Rewind]);
     let before = [Waiting, Protecting, Writing, Prepared, Stopping, Stopped, Released];
     let after = [Starting, Booting, Booted, Finishing, Done, Failed, Cancelled, LeftOut];
     check_all("run_step", &[&before[..], &after].concat());
@@ -311,13 +325,37 @@ fn going_back_in_time() {
     let (at, roots) = (UnixMillis(31), Vec::from_iter(disks().into_iter().map(|disk| (disk, point_name().root))));
     let (list, labelled) = (List(Window { from: at, to: UnixMillis(32), rows: 120 }), RewindRequest::Label(label()));
     check_all("which", &[Which::Number(5), Which::Before(at)]);
-    check_all(
-        "rewind_request",
-        &[list, Make(Which::Before(at)), labelled, Find(at), Create("a".into(), 60), Plan(roots.clone())],
-    );
-    let (made, notes) =
-        (RewindAnswer::Point(crate::golden::point(), roots), RewindAnswer::Notes(vec!["a note".into()]));
-    check_all("rewind_answer", &[listing(), made, RewindAnswer::Making, RewindAnswer::Done, notes]);
+    let requests = [
+        list,
+        Make(Which::Before(at)),
+        labelled,
+        Find(at),
+        Create("a".into(), 60),
+        Plan(roots.clone()),
+        RewindRequest::Disks(Form, 5, seen_disks()),
+        RewindRequest::SameDisks(Form, point_name().root),
+        RewindRequest::Holds(Form),
+    ];
+    check_all("rewind_request", &requests);
+    let overlap = Some(Overlap { kept_bytes: 3, differing_bytes: 2, new_bytes: 1 });
+    let same = SameDisk { then: "vda".parse().unwrap(), now: "sda".parse().unwrap(), image: None, overlap };
+    let held = HeldPoint { point: 5, is_abandoned: true, holds: vec![HoldReason::Label.until(at)] };
+    let answers = [
+        listing(),
+        RewindAnswer::Point(crate::golden::point(), roots),
+        RewindAnswer::Making,
+        RewindAnswer::Done,
+        RewindAnswer::Notes(vec!["a note".into()]),
+        RewindAnswer::SameDisks(Form, point_name().root, vec![same]),
+        RewindAnswer::Holds(Form, vec![held]),
+    ];
+    check_all("rewind_answer", &answers);
+    use HoldReason::{
+        Asked, Branch, Chosen, Failover, Former, Kept, Newest, Read, RecoveryPoint, Replaced, Run, Test, Trail, Undo,
+    };
+    let uses = [Newest, RecoveryPoint, Read, Chosen, Test, Failover, Run];
+    let others = [Asked, Kept, HoldReason::Label, Undo, Replaced, Branch, Trail, Former];
+    check_all("hold_reason", &[&uses[..], &others].concat());
     let end = FetchAnswer::Part(landfall_proto::message::data::DataRequest::End { extents: 3 });
     check_all("fetch_answer", &[end, FetchAnswer::Working, FetchAnswer::Refused(refusal())]);
 }

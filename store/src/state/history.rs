@@ -45,6 +45,7 @@ impl State {
                 self.return_empty(entry, vm, from, (*back, *parent), *holder)
             }
             HistoryStep::MoveIn(point) => self.move_in(entry, vm, *point),
+            HistoryStep::TakenIn(_, id, taken) => self.taken_in(entry, vm, *id, taken),
             _ => Err(Refusal::invalid("step", "unknown", "upgrade this node")),
         }
     }
@@ -122,6 +123,7 @@ impl State {
         self.retain_sent_as(&primary);
         self.replicas.put(vm, first_assignment(entry, primary.vm, primary.to, permit, often, rewind.node));
         self.primaries.take(&vm);
+        self.site.debts.take(&vm);
         self.forget_lineage(vm);
         self.lineages.put(vm, lineage);
         self.returns.put(vm, Return { id: rewind.id, point: rewind.point, branch: true });

@@ -33,6 +33,9 @@ impl State {
         if self.is_recovered(vm) {
             self.site.recovered.put(vm, id);
         }
+        self.continue_stay(entry, vm, point.sequence);
+        // The new failover starts it.
+        self.site.debts.take(&vm);
         if let Some(promotion) = self.promotions.edit(&vm) {
             // What it wrote is in the point now, and no branch would keep that after a cancel.
             (promotion.id, promotion.point, promotion.state) = (id, point, PromotionState::Completed);

@@ -163,8 +163,7 @@ impl State {
         for name in names {
             self.failover_addresses.take(&(vm, name));
         }
-        self.homes.take(&vm);
-        self.home_definitions.take(&vm);
+        self.forget_belongings(vm);
         self.site.forget(vm);
     }
 

@@ -5,7 +5,7 @@
 
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::id::{Fingerprint, Fqdn, VmId};
-use landfall_proto::level::Level;
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, Primary, PromotionId, PromotionState, Provenance, Return};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
@@ -15,14 +15,18 @@ use crate::limits;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
-    home: Option<Fqdn>,
+    pub(super) home: Option<Fqdn>,
     /// The CA that the home had when it was unpaired. A site of its name with another one was founded again.
-    home_ca: Option<Fingerprint>,
-    old_copies: Vec<OldCopy>,
+    pub(super) home_ca: Option<Fingerprint>,
+    pub(super) old_copies: Vec<OldCopy>,
     /// Where this failover is to replicate to, instead of the site that it has come from.
-    destination: Option<(PromotionId, Fqdn)>,
+    pub(super) destination: Option<(PromotionId, Fqdn)>,
     /// The site that it replicated to before. That replica stays until the VM has left, or is disabled.
-    spare: Option<Fqdn>,
+    pub(super) spare: Option<Fqdn>,
+    /// The lineage of a VM whose replication is disabled here.
+    pub(super) lineage: Since<6, Option<PromotionId>>,
+    /// The failover by which it has left this site, its home.
+    pub(super) left_by: Since<6, Option<PromotionId>>,
 }
 
 fn not_here(vm: VmId) -> Refusal {
@@ -54,10 +58,11 @@ impl State {
         known.zip(present).is_some_and(|(known, present)| known != present)
     }
 
-    /// The old copies of the VMs that are here or replicate here, and whose failover is over. Their sites are notified
+    /// The old copies of the VMs that have been here or replicated here, and whose failover is over. Their sites are notified
     /// until they give way: the site that runs such a VM may not be paired with them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
-        let known = self.site.origins.iter().filter(|(vm, _)| self.is_here(**vm) || self.replicas.contains(vm));
+        let counts = |vm: &VmId| self.level >= Level(6) || self.is_here(*vm) || self.replicas.contains(vm);
+        let known = self.site.origins.iter().filter(move |(vm, _)| counts(vm));
         known.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
     }
 
@@ -68,7 +73,7 @@ impl State {
     }
 
     fn is_here(&self, vm: VmId) -> bool {
-        self.has_vm_itself(vm) || self.is_detached(vm)
+        self.has_vm_itself(vm) || self.is_detached(vm) || self.retained_lineage(vm).is_some()
     }
 
     /// The old copy that `site` has of `vm`, whether the failover stands here or is over.
@@ -119,7 +124,8 @@ impl State {
 
     /// The lineage under which `site` is to keep a replica of `vm`.
     pub fn lineage_for(&self, vm: VmId, site: &Fqdn) -> Option<PromotionId> {
-        self.old_copy_at(vm, site).or_else(|| self.left_behind(vm)).map(|old| old.back.id).or(self.lineage(vm))
+        let old = self.old_copy_at(vm, site).or_else(|| self.left_behind(vm));
+        old.map(|old| old.back.id).or(self.lineage(vm)).or(self.retained_lineage(vm))
     }
 
     /// The site to which the failed-over `vm` is about to replicate, if that keeps no old copy which must give way.
@@ -149,7 +155,7 @@ impl State {
         self.site.origins.get(&vm).is_none_or(|origin| origin.home.is_none())
     }
 
-    fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
+    pub(super) fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
         let mut origin = self.site.origins.take(&vm).map(|origin| Origin::clone(&origin)).unwrap_or_default();
         change(&mut origin);
         if self.level >= Level(5) && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS {
@@ -188,11 +194,15 @@ impl State {
 
     /// This site becomes the home of `vm`, once it is replicated.
     pub(super) fn forget_home(&mut self, vm: VmId) {
-        self.change_origin(vm, |origin| (origin.home, origin.home_ca) = (None, None));
+        self.change_origin(vm, |origin| {
+            origin.home = None;
+            origin.home_ca = None;
+            origin.lineage = Since(None);
+        });
     }
 
     /// The primary `vm` is about to end here. `runs_at` is the site that runs it, if it has left.
-    pub(super) fn end_stay(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
+    pub(super) fn end_primary(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
         self.dismiss_spare(entry, vm, runs_at);
         match runs_at {
             Some(site) if self.home_of(vm) == Some(site) => self.forget_home(vm),

@@ -101,6 +101,7 @@ impl State {
         self.site.unexempt.take(cap);
         self.site.beginning.take(cap);
         self.forget_farewells(cap);
+        self.forget_old_copies_at(cap);
         self.site.unprotected.take(cap);
         if self.site.protection.as_ref().is_some_and(|rule| rule.to == *cap) {
             self.site.protection = None;

@@ -97,6 +97,7 @@ impl State {
         if self.has_no_other_home(vm.id) {
             self.homes.put(vm.id, Vec::new());
         }
+        self.restore_belongings(vm.id);
         self.restore_options(vm.id);
         self.site.exempt.take(&vm.id);
         self.take_farewell_back(vm.id, to);
@@ -138,7 +139,8 @@ impl State {
             }
         }
         self.retain_options(vm);
-        self.end_stay(entry, vm, None);
+        self.end_primary(entry, vm, None);
+        self.retain_lineage(vm);
         self.departures.take(&vm);
         if self.level >= Level(5) {
             self.tests.take(&vm);

@@ -196,12 +196,20 @@ impl State {
         let (parent, state) = (self.lineage(vm), PromotionState::Running);
         let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
         self.promotions.put(vm, promotion);
+        self.begin_stay(entry, vm, point.sequence);
         Ok(())
     }
 
     pub(super) fn forget_promotion(&mut self, vm: VmId) {
         self.promotions.take(&vm);
         self.losses_if_died.take(&vm);
+    }
+
+    /// The failover of `vm` is taken back.
+    fn drop_promotion(&mut self, vm: VmId) {
+        self.forget_promotion(vm);
+        self.site.cancel_stay(vm);
+        self.site.debts.take(&vm);
     }
 
     pub(super) fn require_promotion(&self, vm: VmId, id: PromotionId) -> Result<&Promotion, Refusal> {
@@ -272,7 +280,7 @@ impl State {
             let message = format!("the failover of VM {vm} is not being taken back");
             return Err(Refusal::new(Class::Refused, "not_withdrawing", message).field("vm"));
         }
-        self.forget_promotion(vm);
+        self.drop_promotion(vm);
         self.resume_rewind(entry, vm);
         Ok(Outcome::Done)
     }
@@ -280,7 +288,7 @@ impl State {
     /// No node will report that the VM has been stopped: the failover is over however far it was.
     fn give_up(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
-            self.forget_promotion(vm);
+            self.drop_promotion(vm);
             self.drop_rewind(vm);
         }
         Ok(Outcome::Done)

@@ -59,6 +59,7 @@ impl State {
         self.mark_rights(survivor);
         self.retain_replicas(now, survivor);
         self.retain_primaries(now, me);
+        self.doubt_restores();
         let tests: Vec<VmId> = self.tests.iter().filter(|(_, test)| test.node != me).map(|(vm, _)| *vm).collect();
         tests.iter().for_each(|vm| drop(self.tests.take(vm)));
         Ok(())

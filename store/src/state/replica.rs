@@ -160,6 +160,7 @@ impl State {
         }
         self.require_taker(holder)?;
         Self::room(self.replicas.len(), limits::REPLICAS, "replicas")?;
+        self.learn_adoption(id, request.primary, request.lineage);
         let often = (request.frequency, request.recovery_points);
         let mut replica = first_assignment(entry, request.vm.clone(), request.primary.clone(), permit, often, holder);
         replica.allocated = Since(request.allocated);
@@ -262,7 +263,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.tests.take(&vm);
-        self.site.origins.take(&vm);
+        self.retain_belongings(vm);
         self.replicas.take(&vm);
         self.reconcile_failover_addresses(vm);
         self.forget_lineage(vm);

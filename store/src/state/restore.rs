@@ -1,9 +1,11 @@
 //! A restore is a run of one VM at its own site. The VM's node commits how far it is, and the owner watches.
 //!
 //! From `Stopping` to `Released` the VM is locked. From `Stopped` on nothing is sent, so that half written disks never
-//! become a point. `Released` allows the first write, and ends the right to cancel.
+//! become a point. `Released` allows the first write, and ends the right to cancel. From then on both hold until the images are
+//! whole, also if the run or the replication ends.
 
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -26,7 +28,8 @@ impl SiteState {
     }
 
     fn restore_is_past(&self, vm: VmId, first: RunStep) -> bool {
-        self.restore_of(vm).is_some_and(|(.., row)| (first..=RunStep::Released).contains(&row.progress.step))
+        let is_past = |row: &RunVm| (first..=RunStep::Released).contains(&row.progress.step);
+        self.half_restored.contains(&vm) || self.restore_of(vm).is_some_and(|(.., row)| is_past(row))
     }
 
     /// Whether a restore keeps `vm` from starting.
@@ -48,17 +51,72 @@ impl SiteState {
 }
 
 impl State {
+    /// The restore of `vm` that only waits for the guest or for its first point. Another restore, such as its undo, ends it.
+    pub fn restore_that_gives_way(&self, vm: VmId) -> Option<u64> {
+        let (number, _, row) = self.site.restore_of(vm)?;
+        (self.level >= Level(6) && row.progress.step >= RunStep::Booting).then_some(number)
+    }
+
+    /// Prepares the beginning of a restore of `vm`, by either way.
+    pub(super) fn admit_restore(&mut self, entry: Entry, goal: Goal, vm: VmId) -> Result<(), Refusal> {
+        if goal == Goal::Restore { self.refuse_restore(vm) } else { self.refuse_rewind(vm) }?;
+        if let Some(number) = self.restore_that_gives_way(vm) {
+            for row in self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms) {
+                row.progress = row.progress.at(RunStep::Done, entry.at);
+            }
+            self.end_run(entry, number);
+        }
+        Ok(())
+    }
+
+    /// Why `vm`, which has come to this site, cannot start again from a point that this site has.
+    pub fn refuse_rewind(&self, vm: VmId) -> Result<(), Refusal> {
+        let refused = |code, why: &str, remedy: String| {
+            Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
+        };
+        if self.site.run_of(vm).is_some() || self.rewinds_to(vm).is_some() {
+            return refused("site_run", "takes part in a site run", "`landfall site status` shows it".to_owned());
+        }
+        let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
+        self.may_start(vm, promotion.id)?;
+        // The site that has handed it over would take the end of this failover for a cancel, and start the VM again.
+        if promotion.order.is_some() && self.rewound_under(vm).is_none() {
+            let remedy = format!("protect it first: `landfall failover reverse {vm} --wait`");
+            return refused("failed_over", "was handed over, and is not replicated back yet", remedy);
+        }
+        Ok(())
+    }
+
+    /// The nodes of restores are given up by `cluster recover`. One that was fetching may have begun to write since.
+    pub(super) fn doubt_restores(&mut self) {
+        let may_write = |row: &&RunVm| {
+            let has_lost_node = row.progress.node.as_ref().is_none_or(|node| self.member_named(node).is_none());
+            has_lost_node && (RunStep::Stopped..=RunStep::Released).contains(&row.progress.step)
+        };
+        let vms: Vec<VmId> = self.site.restores().map(|(.., row)| row).filter(may_write).map(|row| row.vm).collect();
+        if self.level >= Level(6) {
+            vms.into_iter().for_each(|vm| self.site.half_restored.put(vm, ()));
+        }
+    }
+
     /// Why a restore of `vm` cannot begin.
     pub fn refuse_restore(&self, vm: VmId) -> Result<(), Refusal> {
         let (primary, record) = (self.require_primary(vm)?, self.vm(vm));
         self.refuse_unknown(vm)?;
-        self.refuse_departing(vm)?;
+        let booting = self.restore_that_gives_way(vm);
+        if booting.is_none() {
+            self.refuse_departing(vm)?;
+        }
         self.refuse_branched(vm)?;
         let refused = |code, why: &str, remedy: String| {
             Err(Refusal::new(Class::Refused, code, format!("{} {why}", primary.vm.name)).field("vm").remedy(remedy))
         };
-        if self.site.run_of(vm).is_some() {
+        if self.site.run_of(vm).is_some() && booting.is_none() {
             return refused("site_run", "takes part in a site run", "`landfall site status` shows it".to_owned());
+        }
+        if self.site.half_restored.contains(&vm) {
+            let why = "has images that an earlier restore has left half written";
+            return refused("image_half_written", why, "`landfall doctor` names the next step".to_owned());
         }
         if primary.paused.is_some() {
             let why = "is paused, so its present state cannot be kept";
@@ -83,7 +141,14 @@ impl State {
         if progress.step == RunStep::Released {
             self.refuse_branched(vm)?;
         }
-        self.advance(entry, (number, vm, from), progress, None)
+        self.advance(entry, (number, vm, from), progress, None)?;
+        match progress.step {
+            RunStep::Released if self.level >= Level(6) => self.site.half_restored.put(vm, ()),
+            RunStep::Starting => _ = self.site.half_restored.take(&vm),
+            RunStep::Booting => _ = self.site.debts.take(&vm),
+            _ => {}
+        }
+        Ok(())
     }
 }
 

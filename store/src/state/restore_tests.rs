@@ -90,3 +90,22 @@ fn labels_have_their_own_bound_which_leaves_room_for_restores_and_displaces_none
     bench.ok(site(SiteChange::Unlabel(Form, id, vec![point(2)])));
     bench.ok(label(9, 7, false));
 }
+
+#[test]
+fn the_bar_on_half_written_images_outlasts_the_loss_of_their_node_and_the_end_of_the_replication() {
+    let ((mut bench, [survivor, sender, _]), id) = (Bench::ready(), vm(1).id);
+    bench.state.level = Level(6);
+    bench.enable(1);
+    bench.ok(bench.claims(1, sender, SenderEpoch::default(), false));
+    let first = Progress { node: bench.state.members.get(&sender).map(|one| one.node.clone()), ..Progress::default() };
+    bench.ok(begin(Goal::Restore, 1, 1, &first));
+    // The survivor has not heard that the first write was allowed.
+    let fetching = Progress { step: RunStep::Stopped, ..first };
+    bench.ok(site(SiteChange::Restored(Form, sender, 1, RunStep::Waiting, fetching.into())));
+    bench.recover(bench.state.clone(), survivor, &[]);
+    _ = bench.run(site(SiteChange::Cancel(1, None)));
+    _ = bench.run(Command::Disable(id));
+    assert!(bench.state.is_locked(id) && bench.state.site.is_being_restored(id));
+    bench.ok(site(SiteChange::Unbar(Form, id)));
+    assert!(!bench.state.site.is_being_restored(id));
+}

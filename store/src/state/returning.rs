@@ -166,11 +166,15 @@ impl State {
         let primary = self.require_primary(vm)?.clone();
         self.retain_sent_as(&primary);
         self.leave_home(&primary.vm);
-        self.end_stay(entry, vm, Some(from));
+        self.end_primary(entry, vm, Some(from));
         let often = (primary.frequency, primary.recovery_points);
         self.primaries.take(&vm);
         self.departures.take(&vm);
         self.site.gone.take(&vm);
+        self.site.debts.take(&vm);
+        // Its old disks are barred as an old copy from now on.
+        self.site.half_restored.take(&vm);
+        self.record_leaving(vm, id);
         self.forget_lineage(vm);
         self.replicas.put(vm, first_assignment(entry, primary.vm, from.clone(), permit, often, holder));
         self.lineages.put(vm, id);

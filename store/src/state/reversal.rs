@@ -139,6 +139,7 @@ impl State {
         self.replicas.take(&vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
+        self.record_return(vm);
         let lineage = self.end_rewind(vm, id);
         self.lineages.put(vm, earlier.unwrap_or(lineage));
         self.reconcile_stops();
@@ -159,6 +160,7 @@ impl State {
         self.retain_old_copy(vm, None);
         self.retain_options(vm);
         self.forget_home(vm);
+        self.record_return(vm);
         self.forget_promotion(vm);
         self.tests.take(&vm);
         self.replicas.take(&vm);

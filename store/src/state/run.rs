@@ -35,7 +35,7 @@ impl SiteState {
 
     /// That run with `peer`. A restore concerns one VM, and must not stand in the way of a failover.
     fn active_with(&self, peer: &Fqdn) -> Option<(u64, &SiteRun)> {
-        self.active().find(|(_, run)| run.peer == *peer && run.goal != Goal::Restore)
+        self.active().find(|(_, run)| run.peer == *peer && !run.goal.is_restore())
     }
 
     /// The runs with `peer`, newest first.
@@ -112,7 +112,11 @@ impl State {
     pub fn refuse_run(&self, peer: &Fqdn, goal: Goal) -> Result<(), Refusal> {
         let mut restores = self.site.restores().filter(|(_, run, _)| goal == Goal::Move && run.peer == *peer);
         restores.try_for_each(|(.., row)| self.site.refuse_restoring(row.vm))?;
-        let Some((number, other)) = self.site.active_with(peer) else { return Ok(()) };
+        let rewinds =
+            |(_, run): &(u64, &SiteRun)| run.goal == Goal::Rewind && run.peer == *peer && goal.has_two_halves();
+        let Some((number, other)) = self.site.active().find(rewinds).or(self.site.active_with(peer)) else {
+            return Ok(());
+        };
         let gives_way = match other.goal {
             Goal::Drill => goal != Goal::Drill,
             Goal::Move | Goal::Failback => goal == Goal::Failover && other.arrives,
@@ -144,8 +148,8 @@ impl State {
         if let Some(row) = run.taking_part().find(is_foreign) {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
         }
-        if run.goal == Goal::Restore {
-            run.vms.iter().try_for_each(|row| self.refuse_restore(row.vm))?;
+        if run.goal.is_restore() {
+            run.vms.iter().try_for_each(|row| self.admit_restore(entry, run.goal, row.vm))?;
         } else {
             self.refuse_run(&run.peer, run.goal)?;
             let other = self.site.active_with(&run.peer).map(|(number, _)| number);
@@ -294,11 +298,16 @@ impl State {
     pub fn refuse_released(&self, run: &SiteRun) -> Result<(), Refusal> {
         let has_left = |row: &RunVm| {
             let is_taken = self.promotions.get(&row.vm).is_some_and(|promotion| promotion.order.is_some());
-            (run.arrives && is_taken) || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
+            (run.arrives && is_taken && run.goal != Goal::Rewind)
+                || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
         };
         if run.goal == Goal::Restore && run.vms.iter().any(has_left) {
             let remedy = "let it end; `landfall site status` then names the command that undoes it";
             return Err(refused("released", "the restore has begun to write the VM's images".to_owned(), remedy));
+        }
+        if run.goal == Goal::Rewind && run.vms.iter().any(has_left) {
+            let remedy = "let it end; what the VM had written then stays as a branch";
+            return Err(refused("released", "the restore has begun to stop the VM".to_owned(), remedy));
         }
         if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
@@ -330,7 +339,7 @@ impl State {
     }
 
     /// Ends a drill or a move where it is. VMs that were shut down for it and are not released start again.
-    fn give_run_up(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
+    pub(super) fn give_run_up(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
         let Some(run) = self.site.runs.edit(&number) else { return };
         // A drill that only keeps its VMs running has its result.
         run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();

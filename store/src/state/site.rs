@@ -4,8 +4,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, Label, Moment, Outcome, PointName, Primary, PromotionId,
-    Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
+    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
+    PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use super::options::FormerOptions;
 use super::origin::Origin;
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
-use super::{Entry, State, Table};
+use super::{Debt, Entry, State, Stay, Table};
 use crate::limits;
 
 /// What is committed about the site as a whole. All of it belongs to level 4 or later.
@@ -31,7 +31,7 @@ pub struct SiteState {
     /// The names of each peer's VMs that have no replica.
     pub unprotected: Table<Fqdn, Vec<VmName>>,
     /// How VMs were sent from here before they left.
-    sent_as: Table<VmId, SentAs>,
+    pub(super) sent_as: Table<VmId, SentAs>,
     /// The latest runs, by number.
     pub runs: Table<u64, SiteRun>,
     /// Kept points, by VM and sequence number.
@@ -70,6 +70,14 @@ pub struct SiteState {
     pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
     /// The labelled points of each VM, oldest first.
     pub(super) labels: Table<VmId, Vec<Label>>,
+    /// The disks of each VM's points, from a point on.
+    pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
+    /// When each VM has run at this site, oldest first.
+    pub(super) stays: Table<VmId, Vec<Stay>>,
+    /// The VMs that are owed a start.
+    pub debts: Table<VmId, Debt>,
+    /// The VMs whose images a restore has begun to write, whatever has become of its run.
+    pub half_restored: Table<VmId, ()>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -109,6 +117,10 @@ pub(super) enum SiteRow {
     RuleServers(Form<5>, (Fqdn, Subnet), RuleServers),
     Steps(Form<5>, (u64, Moment), Vec<StepOutcome>),
     Labels(Form<5>, VmId, Vec<Label>),
+    Disks(Form<6>, (VmId, u64), Vec<KnownDisk>),
+    Stays(Form<6>, VmId, Vec<Stay>),
+    Debt(Form<6>, VmId, Debt),
+    HalfRestored(Form<6>, VmId),
 }
 
 impl SiteState {
@@ -148,6 +160,10 @@ impl SiteState {
             .chain(self.rule_servers.iter().map(|(rule, one)| SiteRow::RuleServers(Form, rule.clone(), one.clone())))
             .chain(self.steps.iter().map(|(when, all)| SiteRow::Steps(Form, *when, all.clone())))
             .chain(self.labels.iter().map(|(vm, all)| SiteRow::Labels(Form, *vm, all.clone())))
+            .chain(self.disks.iter().map(|(from, all)| SiteRow::Disks(Form, *from, all.clone())))
+            .chain(self.stays.iter().map(|(vm, all)| SiteRow::Stays(Form, *vm, all.clone())))
+            .chain(self.debts.iter().map(|(vm, debt)| SiteRow::Debt(Form, *vm, *debt)))
+            .chain(self.half_restored.keys().map(|vm| SiteRow::HalfRestored(Form, *vm)))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -177,6 +193,10 @@ impl SiteState {
             SiteRow::RuleServers(_, rule, servers) => self.rule_servers.put(rule, servers),
             SiteRow::Steps(_, when, outcomes) => self.steps.put(when, outcomes),
             SiteRow::Labels(_, vm, labels) => self.labels.put(vm, labels),
+            SiteRow::Disks(_, from, disks) => self.disks.put(from, disks),
+            SiteRow::Stays(_, vm, stays) => self.stays.put(vm, stays),
+            SiteRow::Debt(_, vm, debt) => self.debts.put(vm, debt),
+            SiteRow::HalfRestored(_, vm) => self.half_restored.put(vm, ()),
         }
     }
 
@@ -197,20 +217,17 @@ impl SiteState {
         self.sent_as.take(&vm).map(|options| SentAs::clone(&options)).unwrap_or_default()
     }
 
-    /// `vm` is neither a primary nor a replica here any more.
+    /// Forgets what belongs to the replication of `vm`, which has ended.
     pub(super) fn forget(&mut self, vm: VmId) {
         self.plans.take(&vm);
         self.proven.take(&vm);
-        self.sent_as.take(&vm);
         self.arrivals.take(&vm);
         self.ended.take(&vm);
         self.dates.take(&vm);
-        self.recovered.take(&vm);
         self.rewinds.take(&vm);
         self.gone.take(&vm);
         self.transient.take(&vm);
         self.stuck.take(&vm);
-        self.bars.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
@@ -235,13 +252,7 @@ impl State {
                 self.site.unprotected.put(from.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
             }
             SiteChange::Unprotected(from, _) => return Err(Refusal::not_found("peer", from.as_str())),
-            SiteChange::Proofs(from, proofs) => {
-                for (vm, proven) in proofs {
-                    if self.primaries.get(vm).is_some_and(|primary| primary.to == *from) {
-                        self.site.proven.put(*vm, *proven);
-                    }
-                }
-            }
+            SiteChange::Proofs(from, proofs) => self.take_proofs(from, proofs),
             SiteChange::Begin(run) => self.begin_run(entry, run)?,
             SiteChange::Advance { run, vm, from, progress, step } => {
                 self.advance(entry, (*run, *vm, *from), progress, step.as_deref())?;
@@ -286,6 +297,10 @@ impl State {
             SiteChange::Label(_, vm, label) => self.label(entry, *vm, label)?,
             SiteChange::Unlabel(_, vm, points) => self.site.unlabel(*vm, points),
             SiteChange::Restored(_, by, run, from, to) => self.advance_restore(entry, (*by, *run, *from), to)?,
+            SiteChange::Disks(_, vm, point, seen) => self.learn_disks(entry, *vm, *point, seen)?,
+            SiteChange::Owe(_, host, vm, by) => self.owe_start(entry, *host, *vm, *by)?,
+            SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
+            SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)
@@ -312,6 +327,14 @@ impl State {
         for (vm, VmPlan { boot, profile }) in plans {
             if self.replicas.get(vm).is_some_and(|replica| replica.primary == *from) && boot.check().is_ok() {
                 self.site.plans.put(*vm, VmPlan { boot: *boot, profile: profile.clone().bounded() });
+            }
+        }
+    }
+
+    fn take_proofs(&mut self, from: &Fqdn, proofs: &[(VmId, Proven)]) {
+        for (vm, proven) in proofs {
+            if self.primaries.get(vm).is_some_and(|primary| primary.to == *from) {
+                self.site.proven.put(*vm, *proven);
             }
         }
     }

@@ -38,7 +38,9 @@ impl State {
             self.site.bars.take(&vm);
             return Ok(());
         }
-        self.replicated(vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
+        if self.replicated(vm).is_none() && !self.site.half_restored.contains(&vm) {
+            return Err(Refusal::not_found("replica", &vm.to_string()));
+        }
         if volumes.len() > limits::DISKS || volumes.iter().map(|one| one.path.len()).sum::<usize>() > PATHS_MAX {
             return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
         }

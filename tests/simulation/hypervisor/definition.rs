@@ -31,7 +31,7 @@ impl Definition {
     }
 
     pub fn read(&self) -> Result<Disks, String> {
-        self.disks.iter().map(|(target, path)| Ok((target.clone(), images::read(path)?))).collect()
+        self.disks.iter().map(|(target, path)| images::disk(path, target)).collect()
     }
 
     pub fn xml(&self) -> String {

@@ -1,5 +1,5 @@
 //! The disks of simulated guests: tiny real images, raw or qcow2. A guest fills its disk block by block, and each block
-//! has the number of its write.
+//! has the number of its write. The second half never changes and has the disk's serial number, as a file system has its UUID.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -16,6 +16,7 @@ use landfall_replica::image::{Image, ImageFormat, Readable, Source, qcow2};
 /// Small enough for a reader to need no threads of its own.
 pub const DISK_BYTES: u64 = 128 << 10;
 const BLOCK: usize = 128;
+const SERIAL_AT: usize = DISK_BYTES as usize / 2;
 /// The number of a write that belongs to no VM's history: that of a test, or of a torn read.
 pub const FOREIGN: usize = u32::MAX as usize;
 
@@ -24,10 +25,22 @@ pub fn image(target: &str, path: PathBuf) -> Image {
     Image { target: target.parse().unwrap(), path, format, bytes: DISK_BYTES }
 }
 
-/// Makes an empty raw image.
-pub fn create(path: &Path, now: Duration) {
-    File::create_new(path).unwrap().set_len(DISK_BYTES).unwrap();
+/// Makes a raw image without writes.
+pub fn create(path: &Path, serial: u64, now: Duration) {
+    let half = serial.to_le_bytes().repeat(SERIAL_AT / 8);
+    File::create_new(path).unwrap().write_all_at(&half, SERIAL_AT as u64).unwrap();
     date(path, now);
+}
+
+/// What the ledger calls the disk in an image, if it is attached as `target`.
+pub fn name(path: &Path, target: &str) -> Result<String, String> {
+    let serial = u64::from_le_bytes(*bytes(path)?[SERIAL_AT..].first_chunk().unwrap());
+    Ok(format!("{serial:04}@{target}"))
+}
+
+/// That name, and the disk's writes.
+pub fn disk(path: &Path, target: &str) -> Result<(String, Content), String> {
+    Ok((name(path, target)?, read(path)?))
 }
 
 pub fn bytes(path: &Path) -> Result<Vec<u8>, String> {
@@ -43,6 +56,7 @@ fn block(number: usize) -> Vec<u8> {
 /// The writes in an image; an error if a guest cannot have left it so.
 pub fn read(path: &Path) -> Result<Content, String> {
     let (bytes, mut content) = (bytes(path)?, Content::new());
+    let (bytes, serial) = bytes.split_at(SERIAL_AT);
     for found in bytes.chunks(BLOCK) {
         let number = u32::from_le_bytes([found[0], found[1], found[2], found[3]]) as usize;
         if number <= content.last().copied().unwrap_or(0) || found != block(number) {
@@ -51,7 +65,7 @@ pub fn read(path: &Path) -> Result<Content, String> {
         content.insert(number);
     }
     let rest = &bytes[content.len() * BLOCK..];
-    if rest == vec![0; rest.len()] {
+    if rest == vec![0; rest.len()] && serial[8..] == serial[..serial.len() - 8] {
         return Ok(content);
     }
     Err(format!("nobody wrote what {} has after its block {}", path.display(), content.len()))
@@ -59,7 +73,7 @@ pub fn read(path: &Path) -> Result<Content, String> {
 
 /// Whether a disk with `content` has room for another write.
 pub fn has_room(content: &Content) -> bool {
-    (content.len() + 1) * BLOCK < DISK_BYTES as usize
+    (content.len() + 1) * BLOCK < SERIAL_AT
 }
 
 /// Makes the write `number` at the block `index`.

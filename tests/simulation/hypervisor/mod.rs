@@ -384,10 +384,13 @@ impl Hypervisors {
             return self.fault(format!("{} is gone, although a VM runs from it", path.display()));
         }
         let next = self.ledger.next_write();
-        let content = &self.ledger.disks_on(number, host)[&target];
+        let disk = images::name(&path, &target).unwrap_or_default();
+        let Some(content) = self.ledger.disks_on(number, host).get(&disk) else {
+            return self.fault(format!("{} has become another disk while a VM runs from it", path.display()));
+        };
         if images::has_room(content) {
             images::write(&path, content.len(), next, now);
-            self.ledger.wrote(number, host, &target, now);
+            self.ledger.wrote(number, host, &disk, now);
         }
     }
 }

@@ -1,8 +1,9 @@
 //! What an admin does to hosts and VMs, beside Landfall. An error is what libvirt would refuse.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use landfall_kit::ledger::{Content, Disks, Stopper};
+use landfall_kit::ledger::{Disks, Stopper};
 use landfall_proto::id::VmId;
 use landfall_vm::service::VmRole;
 
@@ -14,12 +15,17 @@ impl Hypervisors {
         self.hosts[host].images.join(format!("{name}-{number}.raw"))
     }
 
+    fn new_disk(&mut self, host: usize, name: &str) -> PathBuf {
+        let path = self.new_image(host, name);
+        images::create(&path, self.counter, self.now());
+        path
+    }
+
     /// Defines a VM with empty disks.
     pub fn create(&mut self, host: usize, name: &str, targets: &[&str], autostart: bool) -> VmId {
         let id = VmId(uuid::Builder::from_random_bytes(self.random.bytes()).into_uuid());
-        let disks = targets.iter().map(|target| ((*target).to_owned(), self.new_image(host, name))).collect();
+        let disks = targets.iter().map(|target| ((*target).to_owned(), self.new_disk(host, name))).collect();
         let definition = Definition { id, name: name.to_owned(), disks, autostart };
-        definition.disks.values().for_each(|path| images::create(path, self.now()));
         self.ledger.add_vm(name, self.hosts[host].site, definition.read().unwrap(), self.now());
         self.vms.push((id, name.to_owned()));
         self.define(host, definition);
@@ -86,13 +92,12 @@ impl Hypervisors {
     }
 
     /// Changes the disks of a running VM. A careful admin changes its other definitions at the site too.
-    fn change_disks(&mut self, host: usize, vm: VmId, change: impl FnOnce(&mut Definition, &mut Disks)) {
+    fn change_disks(&mut self, host: usize, vm: VmId, change: impl FnOnce(&mut BTreeMap<String, PathBuf>)) {
         let Some(number) = self.number(vm) else { return };
-        let mut disks = self.ledger.disks_on(number, host).clone();
         let before = self.hosts[host].domains[&vm].definition.clone();
         let mut after = before.clone();
-        change(&mut after, &mut disks);
-        self.ledger.changed_disks(number, host, disks, self.now());
+        change(&mut after.disks);
+        self.ledger.changed_disks(number, host, after.read().unwrap(), self.now());
         let domains = self.hosts.iter_mut().filter_map(|host| host.domains.get_mut(&vm));
         for domain in domains.filter(|domain| domain.definition.disks == before.disks) {
             domain.definition.disks.clone_from(&after.disks);
@@ -100,30 +105,29 @@ impl Hypervisors {
     }
 
     pub fn attach(&mut self, host: usize, vm: VmId, target: &str) {
-        let path = self.new_image(host, target);
-        images::create(&path, self.now());
-        self.change_disks(host, vm, |definition, disks| {
-            definition.disks.insert(target.to_owned(), path);
-            disks.insert(target.to_owned(), Content::new());
-        });
+        let path = self.new_disk(host, target);
+        self.change_disks(host, vm, |disks| _ = disks.insert(target.to_owned(), path));
     }
 
     /// Detaches a disk that the admin wants no more.
     pub fn detach(&mut self, host: usize, vm: VmId, target: &str) {
-        let mut detached = Disks::new();
-        self.change_disks(host, vm, |definition, disks| {
-            definition.disks.remove(target);
-            detached.extend(disks.remove_entry(target));
-        });
+        let detached = Disks::from_iter(images::disk(&self.hosts[host].domains[&vm].definition.disks[target], target));
+        self.change_disks(host, vm, |disks| _ = disks.remove(target));
         self.number(vm).into_iter().for_each(|number| self.ledger.discard(number, &detached));
     }
 
     pub fn rename_disk(&mut self, host: usize, vm: VmId, from: &str, to: &str) {
-        self.change_disks(host, vm, |definition, disks| {
-            let (path, content) = (definition.disks.remove(from).unwrap(), disks.remove(from).unwrap());
-            definition.disks.insert(to.to_owned(), path);
-            disks.insert(to.to_owned(), content);
+        self.change_disks(host, vm, |disks| {
+            let path = disks.remove(from).unwrap();
+            disks.insert(to.to_owned(), path);
         });
+    }
+
+    /// As `virsh blockcopy --pivot`.
+    pub fn copy_disk(&mut self, host: usize, vm: VmId, target: &str) {
+        let copy = self.new_image(host, target);
+        images::copy(&self.hosts[host].domains[&vm].definition.disks[target], &copy, self.now()).unwrap();
+        self.change_disks(host, vm, |disks| _ = disks.insert(target.to_owned(), copy));
     }
 
     pub fn power_off(&mut self, host: usize) {

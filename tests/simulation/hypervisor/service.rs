@@ -367,6 +367,8 @@ impl VmService for Service {
         self.await_turn(vm).await?;
         let mut instant = Instant::from(self.hold(vm, hold)?);
         self.with(|host| {
+            let domain = host.domain(vm)?.clone();
+            instant.originals = host.report(&domain).images;
             instant.has_migrated = host.domain(vm)?.has_migrated;
             instant.may_be_outdated = !host.runs(vm) && !host.shares_storage && !host.stopped_for_lock.contains(&vm);
             Ok(instant)

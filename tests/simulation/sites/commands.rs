@@ -15,7 +15,7 @@ use super::terminal::Answer;
 use super::world::cap;
 use crate::hypervisor::images;
 
-struct Verb {
+pub struct Verb {
     /// How often it is drawn.
     weight: usize,
     /// The phases of a VM in which it makes sense, at the site where it is typed. `guest` is one that is not at its home.
@@ -30,7 +30,7 @@ const fn verb(weight: usize, phases: &'static str, words: &'static str, options:
 }
 
 #[rustfmt::skip]
-const VERBS: &[Verb] = &[
+pub const VERBS: &[Verb] = &[
     verb(10, "receiving", "site failover THERE --yes", &["--before TIME", "--force", "--except VM", "--skip-verify", "--no-wait"]),
     verb(8, "sending", "site failover HERE --yes", &["--except VM", "--no-wait", "--no-wait"]),
     verb(14, "guest", "site failback --yes", &["VM", "--with VM", "--no-wait", "--no-wait"]),
@@ -65,6 +65,21 @@ const VERBS: &[Verb] = &[
     verb(2, "sending failed_over unprotected", "vm start VM", &[]),
     verb(1, "sending", "point create VM", &[]),
     verb(1, "receiving", "point remove VM --point POINT --yes", &[]),
+];
+
+/// The commands of a history that is about the VMs' own disks.
+#[rustfmt::skip]
+pub const VERBS_OF_DISKS: &[Verb] = &[
+    verb(14, "sending failed_over", "vm restore VM --before PAST --yes", &["--no-wait"]),
+    verb(2, "sending failed_over", "vm restore VM --before TIME --yes --no-wait", &[]),
+    verb(3, "receiving", "site failover THERE --yes --before TIME", &[]),
+    verb(2, "sending", "site failover HERE --yes", &["--no-wait", "--no-wait"]),
+    verb(1, "sending", "failover planned VM --yes", &[]),
+    verb(10, "guest", "site failback --yes", &["--no-wait"]),
+    verb(8, "in_run", "site cancel --yes", &[]),
+    verb(2, "leaving", "failover cancel VM --yes", &[]),
+    verb(2, "guest away", "vm disable VM", &[]),
+    verb(8, "unprotected", "vm enable VM --to OTHER --recovery-points 6", &[]),
 ];
 
 /// The time of a history as a date.
@@ -104,8 +119,8 @@ impl History {
     }
 
     /// Draws a command and types it; false if it makes no sense now. One in ten is typed whatever the VM's phase.
-    pub(super) async fn command(&mut self) -> bool {
-        let verb = self.random.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
+    pub(super) async fn command(&mut self, verbs: &[Verb]) -> bool {
+        let verb = self.random.one_of(verbs.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
         let is_blind = self.random.one_in(10);
         let fits = |(vm, site): &(usize, usize)| {
             is_blind || self.phases(*vm, *site).into_iter().any(|phase| verb.phases.split(' ').any(|one| one == phase))
@@ -153,6 +168,7 @@ impl History {
             "NODE" => self.world.nodes[self.random.one_of(self.world.hosts_of(site))?].name.clone(),
             "TIME" => date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.random.below(50) as u64)))
                 .to_string(),
+            "PAST" => date(Duration::from_secs(self.random.below(self.now().as_secs() as usize) as u64)).to_string(),
             "POINT" => {
                 self.random.one_of(self.world.read(host, &format!("point list {name}")).await.as_array()?)?["point"]
                     .to_string()
@@ -231,7 +247,7 @@ impl History {
         let folder = self.world.ground.root.join(format!("export-{}", self.now().as_millis()));
         self.world.call(host, &format!("point export {} {} --branch {branch}", self.name(vm), folder.display())).await;
         let files = std::fs::read_dir(&folder).into_iter().flatten().map(|file| file.unwrap().path());
-        let disk = |path: std::path::PathBuf| Some((path.file_stem()?.to_str()?.to_owned(), images::read(&path).ok()?));
+        let disk = |path: std::path::PathBuf| images::disk(&path, path.file_stem()?.to_str()?).ok();
         files.filter_map(disk).collect()
     }
 }

@@ -23,6 +23,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use commands::{VERBS, VERBS_OF_DISKS};
 use futures_util::FutureExt;
 use landfall_kit::sim::SeededRandom;
 use landfall_proto::id::VmId;
@@ -159,17 +160,27 @@ impl History {
         self.pass(2 * world::INTERVAL).await;
     }
 
-    async fn step(&mut self) {
-        loop {
-            let is_done = match self.random.below(10) {
-                0..=4 => self.command().await,
-                5..=8 => self.beside_landfall().await,
-                _ => self.accident().await,
-            };
-            if is_done {
-                break;
-            }
+    /// Draws something to happen; false if it cannot happen now.
+    async fn anything(&mut self) -> bool {
+        match self.random.below(10) {
+            0..=4 => self.command(VERBS).await,
+            5..=8 => self.beside_landfall().await,
+            _ => self.accident().await,
         }
+    }
+
+    /// The same with more of what writes into a VM's own disks, and of what makes that dangerous.
+    async fn something_about_disks(&mut self) -> bool {
+        match self.random.below(12) {
+            0..=5 => self.command(VERBS_OF_DISKS).await,
+            6..=8 => self.replace_disk().await.is_some(),
+            9 => self.shut_down_late().await.is_some(),
+            _ => self.anything().await,
+        }
+    }
+
+    async fn step(&mut self, draw: impl AsyncFn(&mut Self) -> bool) {
+        while !Box::pin(draw(self)).await {}
         let pause = self.random.one_of([0, 1, 3, 8, 15, 40]).unwrap();
         self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
         self.end_permits();
@@ -213,19 +224,29 @@ async fn live(mut history: History, story: impl AsyncFnOnce(&mut History)) -> St
     history.hypervisors().steps.join("\n")
 }
 
-async fn history(seed: u64) -> String {
+async fn history_of(seed: u64, draw: impl AsyncFn(&mut History) -> bool) -> String {
     live(History::drawn(seed), async |history| {
         for _ in 0..STEPS {
-            history.step().await;
+            history.step(&draw).await;
         }
         history.end().await;
     })
     .await
 }
 
+async fn history(seed: u64) -> String {
+    history_of(seed, History::anything).await
+}
+
 #[test]
 fn no_write_is_lost_and_no_vm_runs_twice() {
     each_seed("sites::no_write_is_lost_and_no_vm_runs_twice", 40, history);
+}
+
+#[test]
+fn a_vm_goes_back_only_in_its_own_disks_and_lineage() {
+    let history = |seed| history_of(seed, History::something_about_disks);
+    each_seed("sites::a_vm_goes_back_only_in_its_own_disks_and_lineage", 12, history);
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use landfall_vm::service::VmRole;
 
 use super::History;
+use super::commands::date;
+use super::world::cap;
 use crate::hypervisor::Domain;
 
 /// How wrong a clock can be set.
@@ -124,6 +126,50 @@ impl History {
                 self.hypervisors().rename_disk(host, vm, used?, free?);
             }
         }
+        Some(())
+    }
+
+    /// A disk gets another name or another image, or another disk gets its name.
+    pub(super) async fn replace_disk(&mut self) -> Option<()> {
+        let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
+        let (host, vm) = (found.host, found.domain.definition.id);
+        let target = self.random.one_of(found.domain.definition.disks.keys().skip(1))?;
+        match self.random.below(4) {
+            0 => {
+                self.virsh(&found, "blockcopy", &format!("{target} --pivot"));
+                self.hypervisors().copy_disk(host, vm, target);
+            }
+            1 => self.change_disks()?,
+            _ => {
+                self.virsh(&found, "detach-disk", &format!("{target}, and attaches another disk by that name"));
+                self.hypervisors().detach(host, vm, target);
+                self.pass(Duration::from_secs(self.random.one_of([0, 25]).unwrap())).await;
+                let domain = self.hypervisors().hosts[host].domains.get(&vm)?.clone();
+                (domain.is_running && domain.run == found.domain.run).then_some(())?;
+                self.hypervisors().attach(host, vm, target);
+            }
+        }
+        Some(())
+    }
+
+    /// A guest installs updates while it shuts down, and the admin cancels what waits for it.
+    pub(super) async fn shut_down_late(&mut self) -> Option<()> {
+        let Found { host, domain } = self.domain(true, |domain| domain.is_running)?;
+        let (name, site) = (domain.definition.name, self.world.nodes[host].site);
+        self.world.nodes[host].life.as_ref()?;
+        let lines = [
+            format!("site failover {} --yes --no-wait", cap(site)),
+            format!("vm restore {name} --before {} --yes --no-wait", date(self.now())),
+            "site failback --yes --no-wait".to_owned(),
+        ];
+        self.record(&format!("the guests of {} shut down slowly", self.world.nodes[host].name));
+        self.hypervisors().hosts[host].holds_shutdowns = true;
+        if self.type_at(host, self.random.one_of(&lines)?, false).await.code == Some(0) {
+            self.pass(Duration::from_secs(15)).await;
+            self.type_at(host, "site cancel --yes", false).await;
+            self.pass(Duration::from_secs(self.random.one_of([5, 170]).unwrap())).await;
+        }
+        self.hypervisors().hosts[host].holds_shutdowns = false;
         Some(())
     }
 

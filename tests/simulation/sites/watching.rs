@@ -50,7 +50,7 @@ pub fn points_in(folder: &Path) -> Vec<PointEntry> {
 
 pub fn read_point(folder: &Path, point: &PointEntry) -> Result<Disks, String> {
     let disks = point.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
-    disks.map(|disk| Ok((disk.target.to_string(), images::read(&folder.join(&disk.file))?))).collect()
+    disks.map(|disk| images::disk(&folder.join(&disk.file), disk.target.as_str())).collect()
 }
 
 impl History {
@@ -116,7 +116,7 @@ impl History {
                 typed_at.unwrap_or(promotion.started_at.0) - promotion.loss.millis
             }),
             _ => {
-                let restores = state.site.runs.values().filter(|run| run.goal == Goal::Restore);
+                let restores = state.site.runs.values().filter(|run| run.goal.is_restore());
                 restores.filter_map(|run| Some(run.row(self.id(*vm))?.progress.taken_at?.0)).min()
             }
         };
@@ -125,7 +125,10 @@ impl History {
             let judged = self.hypervisors().ledger.check_loss(*vm, lost_since, announced);
             judged.unwrap_or_else(|fault| self.hypervisors().fault(fault));
         }
-        if let Some(replaced) = replaced {
+        // What the other way of a restore replaces stays as a branch.
+        let last =
+            state.site.runs.values().filter(|run| run.goal.is_restore() && run.row(self.id(*vm)).is_some()).last();
+        if let Some(replaced) = replaced.as_ref().filter(|_| last.is_none_or(|run| run.goal == Goal::Restore)) {
             // It must be in the point that undoes the restore, which anybody may remove later.
             self.find_writes();
             self.hypervisors().ledger.discard(*vm, replaced);

@@ -3,6 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::message::rewind::{ROWS_MAX, TrailListing, Which, Window};
+use landfall_proto::model::{HeldPoint, HoldReason};
 use serde::{Deserialize, Serialize};
 
 use super::Utc;
@@ -141,6 +142,59 @@ impl TrailStatus {
     }
 }
 
+/// Why a point stays.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct PointHolds {
+    /// The other site, if the point is there.
+    pub site: Option<Fqdn>,
+    /// Its number.
+    pub point: u64,
+    /// Whether a failover has left it behind, so that the VM does not descend from it.
+    pub is_abandoned: bool,
+    /// The reasons.
+    pub holds: Vec<HoldStatus>,
+}
+
+/// One reason for which a point stays.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct HoldStatus {
+    /// The reason.
+    pub reason: HoldReason,
+    /// When it ends at the latest, if it has a date.
+    pub until: Option<Utc>,
+}
+
+impl PointHolds {
+    /// What the holder at `site` has answered.
+    pub fn of(site: Option<Fqdn>, held: HeldPoint) -> Self {
+        let holds = held.holds.into_iter().map(|hold| HoldStatus { reason: hold.reason, until: hold.until.map(Utc) });
+        Self { site, point: held.point, is_abandoned: held.is_abandoned, holds: holds.collect() }
+    }
+}
+
+/// `vm unbar`: gives up images that a restore or a failback has left half written.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct VmUnbar {
+    /// Confirms it.
+    pub yes: bool,
+}
+
+/// The answer of `vm unbar`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VmUnbarred {
+    /// The VM.
+    pub uuid: VmId,
+    /// What has become of its images.
+    pub summary: String,
+}
+
 /// A point or a tick, by one of two ways.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -174,14 +228,14 @@ pub struct PointCreate {
     pub keep_seconds: Option<u64>,
 }
 
-/// `vm restore`: gives a VM an older state in its own images.
+/// `vm restore`: gives a VM an older state, wherever it runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct VmRestore {
     /// The newest point or tick that had arrived by this time.
     pub before: Option<Utc>,
-    /// Instead: the one with this number.
+    /// Instead: the one with this number. Together with `before`, that time only says which site has the point.
     pub point: Option<u64>,
     /// The VM's name, as a confirmation.
     pub name: Option<String>,

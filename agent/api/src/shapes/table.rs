@@ -309,10 +309,16 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/points" => "point create"
         call point_create(path vm: VmSelector, body request: PointCreate)
             -> Result<PointStatus, Refusal> { Err(not_supported()) }
-        /// Begins a run that gives a VM an older state in its own images, or finds the same one under way.
+        /// Begins a run that gives a VM an older state, or finds the same one under way.
         POST "/v1/vms/{vm}/restore" => "vm restore"
         read vm_restore(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
+        /// Why each point of a VM stays. The site that sends the VM asks the other one too.
+        GET "/v1/vms/{vm}/points/holds"
+        call point_holds(path vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> { Err(not_supported()) }
+        /// Gives up images that a restore or a failback has left half written, and that nothing will complete.
+        POST "/v1/vms/{vm}/unbar" => "vm unbar"
+        call vm_unbar(path vm: VmSelector, body request: VmUnbar) -> Result<VmUnbarred, Refusal> { Err(not_supported()) }
         /// The branches of a VM that the nodes of this site keep.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

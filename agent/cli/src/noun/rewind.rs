@@ -7,9 +7,12 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::point::PointStatus;
-use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailGap, TrailQuery, TrailStatus};
+use landfall_api::shapes::rewind::{
+    HoldStatus, PointChoice, PointCreate, PointHolds, TrailGap, TrailQuery, TrailStatus,
+};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_proto::message::control::Consistency;
+use landfall_proto::model::HoldReason;
 
 use crate::amount::{bytes, duration, seconds};
 use crate::moment::past;
@@ -74,13 +77,68 @@ pub(super) async fn list(Listing { vm, from, to }: Listing, session: &mut Sessio
         return session.print::<TrailStatus>(&answer);
     }
     let listed = session.read::<Vec<PointStatus>>(&at(&vm, &["points"])).await;
-    let Some(trail) = overview(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some()) else {
-        return listed;
-    };
+    let trail = overview(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
+    if trail.is_none() {
+        listed?;
+    }
+    let mut held = holds(&vm, session).await;
+    held.retain(|point| point.site.is_none() || trail.is_some());
     let console = session.console();
-    let there = trail.site.as_ref().map(|site| format!("At {site}:\n{}", trail.points.text(&console.style)));
-    let text = format!("{}\n{}", there.unwrap_or_default(), facts(&trail, GAPS_NAMED, &console.style));
+    let mut text = String::new();
+    if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
+        text.push_str(&format!("At {site}:\n{}", trail.points.text(&console.style)));
+    }
+    text.push_str(&reasons(&held, &console.style));
+    text.extend(trail.map(|trail| format!("\n{}", facts(&trail, GAPS_NAMED, &console.style))));
     Ok(console.data(text.as_bytes())?)
+}
+
+/// Why the points stay, if tables are printed and both sites can say that.
+async fn holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
+    if !session.prints_tables() {
+        return Vec::new();
+    }
+    let fetched = tokio::time::timeout(TRAIL_DEADLINE, session.fetch(&at(vm, &["points", "holds"]))).await;
+    fetched.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// A table of the points that stay for more than retention, or that the VM does not descend from.
+fn reasons(held: &[PointHolds], style: &Style) -> String {
+    let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
+    let unusual: Vec<_> = held.iter().filter(|point| point.is_abandoned || !point.holds.iter().all(is_usual)).collect();
+    if unusual.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(["POINT", "AT", "LINEAGE", "STAYS FOR"]);
+    for point in unusual {
+        let site = point.site.as_ref().map_or("this site".to_owned(), ToString::to_string);
+        let lineage = if point.is_abandoned { "abandoned" } else { "own" };
+        let holds: Vec<String> = point.holds.iter().map(reason).collect();
+        table.row([point.point.to_string(), site, lineage.to_owned(), holds.join("; ")]);
+    }
+    format!("\n{}", table.text(style))
+}
+
+fn reason(hold: &HoldStatus) -> String {
+    let words = match hold.reason {
+        HoldReason::Newest => "being the newest",
+        HoldReason::RecoveryPoint => "--recovery-points",
+        HoldReason::Read => "what reads it",
+        HoldReason::Chosen => "a failover that begins",
+        HoldReason::Test => "a test",
+        HoldReason::Failover => "a failover",
+        HoldReason::Run => "a run",
+        HoldReason::Asked => "a command",
+        HoldReason::Kept => "keep_days",
+        HoldReason::Label => "its label",
+        HoldReason::Undo => "undoing a restore",
+        HoldReason::Replaced => "a replaced primary",
+        HoldReason::Branch => "a branch",
+        HoldReason::Trail => "the trail",
+        HoldReason::Former => "an ended replica",
+        _ => "another reason",
+    };
+    hold.until.map_or(words.to_owned(), |until| format!("{words}, until {until}"))
 }
 
 /// The trail without its ticks, if tables are printed and the VM has a trail or a label.

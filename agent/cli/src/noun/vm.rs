@@ -32,9 +32,18 @@ pub(crate) enum Verb {
         /// The VM's name, its UUID, or the first 8 digits of that.
         vm: VmSelector,
     },
-    /// Gives a VM an older state in its own images: it is shut down, gets the differences, and starts. Its present state
-    /// stays as a point for a week, which undoes this. Run it at the site that runs the VM.
+    /// Gives a VM an older state: it is stopped, and starts with that. Its present state stays, as a point that undoes this
+    /// or as a branch. Run it at the site that runs the VM, also if it is failed over or has moved.
     Restore(vm_restore::Restoring),
+    /// Gives up images that a restore or a failback has left half written. Only for what `doctor` says that nothing will
+    /// complete.
+    Unbar {
+        /// The VM's name, its UUID, or the first 8 digits of that.
+        vm: VmSelector,
+        /// Confirms it. Without this it only says what would follow. Default: off.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Starts a VM on the node that has it. Only a failover starts a replica.
     Start {
         /// The VM's name, its UUID, or the first 8 digits of that.
@@ -194,11 +203,20 @@ fn at(vm: &VmSelector, verb: &[&str]) -> String {
     route(&[&["vms", &vm.to_string()], verb].concat())
 }
 
+async fn pause(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+    let answer = session.ask(Method::POST, &at(vm, &["pause"]), None::<&()>, None, "pausing").await?;
+    session.report(&answer, |VmDetail { status, .. }| {
+        Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
+            .next(format!("`landfall vm resume {}`", vm_argument(vm, status.uuid)))
+    })
+}
+
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
     match verb {
         Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
         Verb::Show { vm } => rewind::show(&vm, session).await,
         Verb::Restore(asked) => vm_restore::restore(asked, session).await,
+        Verb::Unbar { vm, yes } => vm_restore::unbar(&vm, yes, session).await,
         Verb::Start { vm } => power(session, &at(&vm, &["start"]), "starting").await,
         Verb::Stop { vm: Some(vm), .. } => power(session, &at(&vm, &["stop"]), "waiting for the guest").await,
         Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
@@ -245,13 +263,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Move { vm, to, waiting } => {
             move_replica(&vm, VmMove { to, wait_seconds: waiting.limit() }, session).await
         }
-        Verb::Pause { vm } => {
-            let answer = session.ask(Method::POST, &at(&vm, &["pause"]), None::<&()>, None, "pausing").await?;
-            session.report(&answer, |VmDetail { status, .. }| {
-                Summary::of(format!("Replication of {} is paused. Its replica grows older meanwhile.", status.name))
-                    .next(format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid)))
-            })
-        }
+        Verb::Pause { vm } => pause(&vm, session).await,
         Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,
         Verb::Resync { vm } => {
             let done =

@@ -1,9 +1,9 @@
-//! `vm restore`: its plan, the confirmation, and watching its run.
+//! `vm restore`: its plan, the confirmation, and watching its run. `vm unbar` gives up one that cannot end.
 
 use clap::Args;
 use hyper::Method;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::rewind::VmRestore;
+use landfall_api::shapes::rewind::{VmRestore, VmUnbar, VmUnbarred};
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 
@@ -12,6 +12,7 @@ use super::rewind::at;
 use super::site_run;
 use crate::moment::past;
 use crate::session::{Ended, Session};
+use crate::summary::Summary;
 use crate::table::{ToText, printable};
 
 #[derive(Debug, Args)]
@@ -32,10 +33,13 @@ pub(crate) struct Restoring {
     /// Returns once the restore has begun. Default: off.
     #[arg(long)]
     no_wait: bool,
+    /// Returns once it has ended. Default: on.
+    #[arg(long, conflicts_with = "no_wait")]
+    wait: bool,
 }
 
 pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Restoring { vm, before, point, sure: Confirmation { yes, name }, dry_run, no_wait } = asked;
+    let Restoring { vm, before, point, sure: Confirmation { yes, name }, dry_run, no_wait, wait: _ } = asked;
     let (path, mut request) = (at(&vm, &["restore"]), VmRestore { before, point, name, yes, dry_run });
     if !yes && !dry_run && request.name.is_none() && session.console().can_ask() {
         let check = VmRestore { dry_run: true, ..request.clone() };
@@ -47,6 +51,8 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
             // The point that the person has seen.
             request = VmRestore {
                 point: row.point,
+                // Both sites number their points, and the time says that this one is of this site.
+                before: before.filter(|_| plan.from == plan.to),
                 name: Some(typed).filter(|typed| !typed.is_empty()),
                 ..VmRestore::default()
             };
@@ -57,4 +63,15 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
         return session.print::<RunStatus>(&answer);
     }
     site_run::watch(answer.shape()?, session).await
+}
+
+pub(super) async fn unbar(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+    let answer = session.ask(Method::POST, &at(vm, &["unbar"]), Some(&VmUnbar { yes }), None, "unbarring").await?;
+    session.report(&answer, |VmUnbarred { summary, .. }| Summary::of(summary))
+}
+
+impl ToText for VmUnbarred {
+    fn text(&self, _: &crate::style::Style) -> String {
+        format!("{}\n", printable(&self.summary))
+    }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::level::Level;
+use landfall_proto::model::{Hold, HoldReason};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
@@ -53,12 +54,9 @@ impl Drop for FolderLock {
 /// What somebody may come to read, who has not begun to: a failover is committed before its point is pinned, and a
 /// crash in between must not let the point go.
 pub trait Wants: std::fmt::Debug + Send + Sync {
-    /// Whether the point `sequence` has to stay listed.
-    fn wants(&self, sequence: u64) -> bool;
-
-    /// Whether the point `sequence` stays for days, beside those that retention keeps. Newer points do not wait for it.
-    fn retains(&self, _sequence: u64) -> bool {
-        false
+    /// Why the point `sequence` has to stay listed, as far as its folder does not show that.
+    fn holds(&self, _sequence: u64) -> Vec<Hold> {
+        Vec::new()
     }
 
     /// For how long the logs of change sets are kept. `None` if that is not known: a trail then goes on, and none begins.
@@ -81,11 +79,7 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub struct Nothing;
 
-impl Wants for Nothing {
-    fn wants(&self, _sequence: u64) -> bool {
-        false
-    }
-}
+impl Wants for Nothing {}
 
 /// What a store and its readers share.
 #[derive(Debug)]
@@ -133,14 +127,25 @@ impl Shared {
         self.names.write()
     }
 
+    /// Why a point stays listed, beside retention.
+    pub(super) fn holds(&self, sequence: u64) -> Vec<Hold> {
+        let mut holds = self.wants.holds(sequence);
+        holds.retain(|hold| !(hold.reason.is_use() && planted::is(Bug::WantedPointGoes)));
+        let begins_leg = self.held().trail_bases.contains(&sequence);
+        holds.extend(self.is_open(sequence).then_some(HoldReason::Read.undated()));
+        holds.extend(self.is_base(sequence).then_some(HoldReason::Branch.undated()));
+        holds.extend(begins_leg.then_some(HoldReason::Trail.undated()));
+        holds
+    }
+
     /// Whether a point stays listed.
     pub(super) fn is_pinned(&self, sequence: u64) -> bool {
-        self.is_read(sequence) || self.is_retained(sequence)
+        !self.holds(sequence).is_empty()
     }
 
     /// Whether the files of a point stay as they are: somebody reads it, or will.
     pub(super) fn is_read(&self, sequence: u64) -> bool {
-        self.is_open(sequence) || (self.wants.wants(sequence) && !planted::is(Bug::WantedPointGoes))
+        self.holds(sequence).iter().any(|hold| hold.reason.is_use())
     }
 
     /// Whether somebody reads a point now.
@@ -150,8 +155,7 @@ impl Shared {
 
     /// Whether a point stays beside those that retention keeps.
     pub(super) fn is_retained(&self, sequence: u64) -> bool {
-        let begins_leg = self.held().trail_bases.contains(&sequence);
-        begins_leg || self.is_base(sequence) || self.wants.retains(sequence)
+        self.holds(sequence).iter().any(|hold| !hold.reason.is_use())
     }
 
     pub(super) fn rewind(&self) -> Option<Duration> {

@@ -92,6 +92,8 @@ pub struct ReplicaStore {
     pub(super) overtaken: bool,
     pub(super) proofs: Proofs,
     pub(super) sweep: Sweep,
+    /// The files of points that a VM has as its images.
+    pub(super) overwritten: BTreeSet<String>,
     /// Why the newest content is in doubt, where this store found it so.
     pub(super) doubt: Option<String>,
     fault: Option<Refusal>,
@@ -134,6 +136,7 @@ impl ReplicaStore {
             overtaken: false,
             proofs,
             sweep,
+            overwritten: super::overwritten::marked_in(folder),
             doubt: None,
             fault: None,
             _lock: lock,
@@ -376,6 +379,7 @@ impl ReplicaStore {
 
     /// Removes the replica and all its points. Refused while anything reads it.
     pub fn destroy(self) -> Result<(), Refusal> {
+        self.refuse_overwritten()?;
         if self.shared.has_pins() || self.branches.values().any(Option::is_some) {
             return Err(Refusal::new(Class::Refused, "point_in_use", "a recovery point of the replica is being read")
                 .remedy("wait for the export, copy or test that reads it, or stop it"));

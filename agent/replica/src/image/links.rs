@@ -147,3 +147,8 @@ pub fn is_empty(path: &Path) -> bool {
         File::open(path).ok().and_then(|file| qcow2::first_table(&file, &qcow2::header(&file, path).ok()?).ok());
     tables.is_some_and(|tables| tables.iter().all(|table| *table == 0)) && !has_snapshots(path)
 }
+
+/// Whether the image at `path` has a base or a snapshot. What that holds is not overwritten, but written once more.
+pub fn keeps_old_data(path: &Path) -> Result<bool, Refusal> {
+    Ok(has_snapshots(path) || !bases(path)?.is_empty())
+}

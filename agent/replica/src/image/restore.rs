@@ -135,8 +135,7 @@ impl RestoredDisk {
         else {
             return Ok(0);
         };
-        // What a base or a snapshot holds is not overwritten, but written once more.
-        let keeps_old_data = links::has_snapshots(file) || !links::bases(file)?.is_empty();
+        let keeps_old_data = links::keeps_old_data(file)?;
         let disk = Writable::open(&self.image, volumes)?;
         let mut bytes = 0;
         let mut last_counted = None;

@@ -30,6 +30,26 @@ pub enum Speaker {
     Sender(VmId),
 }
 
+fn site_speaker(change: &SiteChange) -> Speaker {
+    match *change {
+        SiteChange::Advance { .. }
+        | SiteChange::GoBack(..)
+        | SiteChange::Release(_)
+        | SiteChange::End(_)
+        | SiteChange::Steps(..) => Speaker::Owner,
+        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => Speaker::Sender(vm),
+        SiteChange::Arrived { vm, .. }
+        | SiteChange::Label(_, vm, _)
+        | SiteChange::ExcludedAgain(_, vm, ..)
+        | SiteChange::Bar(_, _, vm, ..) => Speaker::Receiver(vm),
+        SiteChange::Dated(_, member, _)
+        | SiteChange::Restored(_, member, ..)
+        | SiteChange::Owe(_, member, ..)
+        | SiteChange::Barred(_, member, ..) => Speaker::Itself(member),
+        _ => Speaker::Anyone,
+    }
+}
+
 /// Who may propose `command`.
 pub fn speaker(command: &Command) -> Speaker {
     match command {
@@ -56,22 +76,7 @@ pub fn speaker(command: &Command) -> Speaker {
         Command::Leave { vm, member, .. } => Speaker::ReceiverOr(*vm, *member),
         Command::Reshape(vm) => Speaker::Sender(vm.id),
         Command::RecordFormats { vm, .. } => Speaker::Sender(*vm),
-        Command::Site(_, change) => match **change {
-            SiteChange::Advance { .. }
-            | SiteChange::GoBack(..)
-            | SiteChange::Release(_)
-            | SiteChange::End(_)
-            | SiteChange::Steps(..) => Speaker::Owner,
-            SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => Speaker::Sender(vm),
-            SiteChange::Arrived { vm, .. }
-            | SiteChange::Label(_, vm, _)
-            | SiteChange::ExcludedAgain(_, vm, ..)
-            | SiteChange::Bar(_, _, vm, ..) => Speaker::Receiver(vm),
-            SiteChange::Dated(_, member, _)
-            | SiteChange::Restored(_, member, ..)
-            | SiteChange::Barred(_, member, ..) => Speaker::Itself(member),
-            _ => Speaker::Anyone,
-        },
+        Command::Site(_, change) => site_speaker(change),
         Command::Probe
         | Command::AddTicket(_)
         | Command::RevokeTicket(_)
@@ -164,6 +169,7 @@ mod tests {
         Site.BeginPart any   Site.Gone any        Site.Transient sender  Site.Unexempt any  Site.Provenances any
         Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
         Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
+        Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any
     ";
 
     /// The messages of a file of golden bytes.

@@ -80,7 +80,7 @@ pub fn is_given_up(vm: &VmRecord<'_>, host: MemberId, came: Arrival) -> bool {
 
 /// The host that has the images with which `vm` has left its home, if it is among the `live` ones.
 pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
-    let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.lineage(vm))?;
+    let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.left_by(vm))?;
     let host = state.member_named(&definition.node)?.id;
     (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
 }

@@ -1,8 +1,9 @@
 //! What a failover does next, and what it starts.
 
+pub mod debt;
 pub mod hosts;
 pub mod network;
-pub mod room;
+pub mod own_disks;
 pub mod seed;
 pub mod switch;
 
@@ -12,6 +13,7 @@ use std::path::PathBuf;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
+use landfall_proto::message::rewind::TrailFigures;
 use landfall_proto::model::{
     DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId, Replica, RunStep,
     SiteRun, VmSpec,
@@ -93,6 +95,15 @@ pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
         millis: now.saturating_sub(chosen.taken_at.0),
         bytes: newer.fold(0, |sum, point| sum.saturating_add(point.bytes)),
     }
+}
+
+/// What the ticks after `chosen` have changed, if `trail` lists all of them. A listed point counts all since the one before
+/// it, so the points alone say too much of a tick between them.
+pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
+    let reaches_back = trail.rows.first()?.sequence <= chosen.sequence.saturating_add(trail.rows.first()?.ticks);
+    let has_gap = trail.gaps.iter().any(|gap| gap.to > chosen.taken_at);
+    let later = trail.rows.iter().filter(|row| row.sequence > chosen.sequence);
+    (reaches_back && !has_gap).then(|| later.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
 }
 
 /// Why a failed-over VM does not run, if an operator must know: it could not start, or has stopped. Nothing is wrong

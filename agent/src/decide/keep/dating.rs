@@ -2,10 +2,19 @@
 //!
 //! A date belongs to a point's number and content together: numbers are used again after a failover from an older point.
 
+use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::model::{Dating, PointName, Replica};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::trail::is_far_ahead;
 use landfall_store::State;
+use landfall_store::state::Stay;
+
+use super::holds;
+
+/// The code of the refusal for a time that a clock has shown twice.
+pub const SHOWN_TWICE: &str = "time_shown_twice";
 
 /// A listed point, as one node has first seen it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +41,15 @@ impl Sighting {
 /// The number and content of `point`.
 pub fn name_of(point: &Point) -> PointName {
     PointName { sequence: point.sequence, root: point.root }
+}
+
+/// The latest time that this site's clock is known to have shown when one of `points` was here. While it shows an earlier
+/// one, it is behind, and dates nothing.
+pub fn latest_date(state: &State, vm: VmId, points: &[Point], seen: &[Sighting]) -> UnixMillis {
+    let committed = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
+    let claimed = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
+    let dates = committed.chain(seen.iter().map(|one| one.at));
+    dates.filter(|at| !is_far_ahead(*at, claimed)).max().unwrap_or_default()
 }
 
 /// What the holder of `replica` has to commit. A point that the next one replaces is dated only once it has lasted for
@@ -67,8 +85,8 @@ fn known_by(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> 
     covering.chain(kept).chain(claimed).min()
 }
 
-/// The newest of `points`, oldest first, that this site had by `time`; without a time, the newest. `seen` is the number
-/// of the newest one that its holder had seen by then, which may not be committed yet.
+/// The newest of `points`, oldest first, that this site had by `time` and that the VM descends from; without a time, the
+/// newest. `seen` is the number of the newest one that its holder had seen by then, which may not be committed yet.
 pub fn newest_before<'a>(
     state: &State,
     vm: VmId,
@@ -78,7 +96,22 @@ pub fn newest_before<'a>(
 ) -> Option<&'a Point> {
     let is_before = |point: &Point, time| seen == Some(point.sequence) || was_here_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
-    listed.find(|point| time.is_none_or(|time| is_before(point, time)))
+    let is_abandoned = holds::abandoned(state, vm);
+    listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
+}
+
+/// Refuses `point` as the state of `vm` at `time`, if the VM has started at this site after that point and before that time.
+pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
+    let covers = |stay: &Stay| stay.since <= time && stay.next.is_some_and(|next| point.sequence < next);
+    let Some((stay, here)) = state.own_stays(vm).into_iter().find(covers).zip(state.cap()) else { return Ok(()) };
+    let message =
+        format!("at {} the VM ran at {here}, from point {}, so {here} has no point of that time", Utc(time), stay.from);
+    let remedy = format!(
+        "`landfall point list {vm}` shows what there is: --point {} is its state before. If this site had a replica then, \
+         `landfall failover unplanned {vm} --before TIME --force` starts it from that",
+        point.sequence
+    );
+    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
 }
 
 /// Whether `point` is known to have arrived by `time`.

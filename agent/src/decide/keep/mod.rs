@@ -3,6 +3,8 @@
 pub mod copies;
 pub mod dating;
 pub mod former;
+pub mod holds;
+pub mod identity;
 pub mod kept;
 pub mod leftover;
 pub mod placement;

@@ -16,9 +16,9 @@ use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
 /// For how long the newest point of a replaced primary stays: its owner notices within a week, and it takes room.
 const RETAINED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Whether the point of a primary that was replaced at `replaced_at` still stays.
-pub fn is_retained(replaced_at: UnixMillis, now: UnixMillis) -> bool {
-    Duration::from_millis(now.0.saturating_sub(replaced_at.0)) < RETAINED_FOR
+/// Until when the point of a primary stays that was replaced at `replaced_at`.
+pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
+    UnixMillis(replaced_at.0.saturating_add(RETAINED_FOR.as_millis() as u64))
 }
 
 /// Whether a primary still sends. `is_late` is about its newest point, if it has one; `is_hindered` says that this site
@@ -67,6 +67,6 @@ mod tests {
     #[test]
     fn the_point_of_a_replaced_primary_stays_for_a_week() {
         let day = |number: u64| UnixMillis(number * 86_400_000);
-        assert_eq!([9, 10, 16, 17].map(|now| is_retained(day(10), day(now))), [true, true, true, false]);
+        assert_eq!(retained_until(day(10)), day(17));
     }
 }

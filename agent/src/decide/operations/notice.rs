@@ -10,7 +10,10 @@ use landfall_proto::model::notified::Notified;
 use super::causes::PRIMARY_SILENT;
 
 /// The warnings that are worth a notice; everything critical is.
-const WARNINGS: [&str; 15] = [
+const WARNINGS: [&str; 18] = [
+    "start_overdue",
+    "points_overwritten",
+    "image_half_written",
     "vm_unprotected",
     "site_too_small",
     "drill_failed",

@@ -6,6 +6,7 @@ pub mod report;
 pub mod run;
 pub mod run_view;
 pub mod steps;
+pub mod way_back;
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};

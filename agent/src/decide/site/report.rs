@@ -121,6 +121,7 @@ impl Report<'_> {
                 format!("{from} is assumed lost. Copies of its VMs start at {to}, on a network of their own.")
             }
             Goal::Failover => format!("{from} was lost. Its VMs started at {to} from their replicas."),
+            Goal::Restore if from == to => format!("A VM at {to} was to start again from an older point of that site."),
             Goal::Restore => format!("A VM at {to} was to get an older state from its replica at {from}."),
             _ => format!("The VMs moved from {from} to {to} without loss."),
         };

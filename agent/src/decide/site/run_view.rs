@@ -54,13 +54,15 @@ pub fn state_of(run: &SiteRun) -> RunState {
 /// The run `id`, or one that is planned. The other site has been silent since `silent_since`.
 pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
     let here = state.cap().unwrap_or(&run.peer).clone();
-    let (from, to) = if run.arrives { (run.peer.clone(), here) } else { (here, run.peer.clone()) };
+    let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
+    let to = if run.arrives { here } else { run.peer.clone() };
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
     let unprotected =
         state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
     let mut status = RunStatus {
         id,
-        goal: run.goal,
+        // People ask for a restore, and Landfall chooses the way.
+        goal: if run.goal.is_restore() { Goal::Restore } else { run.goal },
         state: match id {
             None => RunState::Planned,
             Some(id) if run.ended_at.is_none() && state.site.awaits_steps(id) => RunState::Running,
@@ -88,8 +90,8 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         status.fault =
             Some(nothing.remedy("install QEMU's guest agent, or name a port: `landfall vm set VM --port PORT`").into());
     }
-    status.summary = match run.vms.first().filter(|_| run.goal == Goal::Restore) {
-        Some(row) => summary_of_restore(run, row, status.state),
+    status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
+        Some(row) => summary_of_restore(run, row, status.state, state.primaries.contains(&row.vm)),
         None => summary(run, &status),
     };
     status
@@ -182,10 +184,22 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
     }
 }
 
-fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state: RunState) -> String {
+fn summary_of_restore(run: &SiteRun, RunVm { name, progress, .. }: &RunVm, state: RunState, is_sent: bool) -> String {
+    let is_rewind = run.goal == Goal::Rewind;
     let number = progress.point.map_or(0, |point| point.sequence);
     let (point, peer) = (format!("point {number} of {}", Utc(progress.taken_at.unwrap_or_default())), &run.peer);
     match state {
+        RunState::Planned if is_rewind => {
+            format!(
+                "{name} would be switched off, and start again from {point}. What it has written stays here as a branch."
+            )
+        }
+        RunState::Succeeded if is_rewind && !is_sent => {
+            format!("{name} is restored to {point}. It is still failed over.")
+        }
+        RunState::Failed if is_rewind && progress.note.is_some() => {
+            format!("The restore of {name} to {point} has stopped the VM, and then failed.")
+        }
         RunState::Planned => format!("{name} would go back to {point}. Its present state stays at {peer} for a week."),
         RunState::Running => format!("{name} is being restored to {point}."),
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),

@@ -7,7 +7,7 @@
 //! | another node writes a volume | the committed bar |
 //! | a disk is open for this agent | the run that brings its VM home |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use crate::failover::Failover;
 use crate::failover::own_disks::volumes::standing;
 use crate::failover::running::ending::uses;
 use crate::node::blocking::blocking;
+use crate::node::half_written::is_half_written;
 
 /// How often the VM service is asked for its marks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -36,10 +37,12 @@ const ABANDONED: &str = ".half-written";
 
 /// Whether a failback can still complete the images that `vm` had when it `left_by` a failover.
 pub(in crate::failover) fn is_away(state: &State, vm: VmId, left_by: PromotionId) -> bool {
+    let has_left_so = state.left_by(vm) == Some(left_by);
+    let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
     let vm = state.vm(vm);
     let is_arriving =
         vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
-    vm.replica.is_some() && vm.lineage == Some(left_by) && (vm.promotion.is_none() || is_arriving)
+    may_return && has_left_so && (vm.promotion.is_none() || is_arriving)
 }
 
 fn listed(images: &[Image]) -> String {
@@ -56,8 +59,12 @@ impl Failover {
             let Some(bars) = service.bars().await.ok().filter(|_| self.node.consensus.has_caught_up()) else {
                 continue;
             };
-            let (state, mut notes) = (self.node.state(), BTreeMap::new());
-            for vm in bars.locked.into_iter().filter(|vm| state.vm(*vm).peer().is_none()) {
+            let state = self.node.state();
+            let mut notes = BTreeMap::from_iter(self.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
+            let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
+            notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
+            let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
+            for vm in bars.locked.into_iter().filter(|vm| !has_owner(vm)) {
                 // This cluster may have forgotten that another one runs it, so a person decides about a VM that is here.
                 if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
                     notes.insert(vm, stray_lock(vm));
@@ -76,18 +83,34 @@ impl Failover {
             for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
                 self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
             }
-            for vm in
-                bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !state.site.is_being_restored(*vm))
-            {
+            let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
+            for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !is_restored(vm)) {
                 let Ok(old) = self.old_images(vm).await else { continue };
                 match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                     Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
-                    Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(vm, &images)),
+                    Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(&state, vm, &images)),
                     _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
                 }
             }
-            *self.node.vms.bars.lock() = notes.into_values().collect();
+            *self.node.vms.bars.lock() = notes.into_values().chain(self.guards.notes()).collect();
         }
+    }
+
+    /// The VMs of this host whose images may be half written by a restore that has no run any more. This node completes
+    /// those that it has the record of.
+    fn complete_lost_restores(&self, state: &State, reserved: &[VmId]) -> BTreeSet<VmId> {
+        let begun_here = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
+        let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);
+        let is_lost = |vm: &&VmId| state.site.restore_of(**vm).is_none() && !state.replicas.contains(*vm);
+        let lost: BTreeSet<VmId> =
+            begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
+        for &vm in &lost {
+            match self.has_restore_record(vm) {
+                true => self.work(vm, |this| async move { this.complete_restore(vm).await }),
+                false => self.work(vm, |this| async move { this.set_lock(vm, true).await }),
+            }
+        }
+        lost
     }
 
     /// The record of the images with which `vm` has left this node.
@@ -99,7 +122,7 @@ impl Failover {
     async fn end_lock(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        if self.node.state().vm(vm).peer().is_none() {
+        if self.node.state().vm(vm).peer().is_none() && !self.node.state().site.half_restored.contains(&vm) {
             self.set_lock(vm, false).await?;
             let message = format!("VM {vm} is not replicated with this site any more, and may be started here again");
             self.node.events.record(Happening::info("lock_ended", message).vm(vm).node(&self.node.name));
@@ -157,14 +180,29 @@ impl Failover {
     }
 }
 
-fn half_written(vm: VmId, images: &[Image]) -> Note {
+fn half_written(state: &State, vm: VmId, images: &[Image]) -> Note {
+    let remedy = match state.replicas.contains(&vm) {
+        true => "complete it: `landfall site failback`. If the other site is lost, `landfall site failover SITE` starts the VM \
+                 from its replica"
+            .to_owned(),
+        false => format!(
+            "at the other site, `landfall vm enable {vm} --to SITE` and `landfall site failback` complete it; `landfall vm unbar \
+             {vm}` gives it up"
+        ),
+    };
+    let message = format!("a failback has left {} half written, so no VM starts from there", listed(images));
+    Note { vm, code: HALF_WRITTEN_CODE.to_owned(), message, remedy }
+}
+
+fn half_restored(vm: VmId) -> Note {
     Note {
         vm,
         code: HALF_WRITTEN_CODE.to_owned(),
-        message: format!("a failback has left {} half written, so no VM starts from there", listed(images)),
-        remedy: "complete it: `landfall site failback`. If the other site is lost, `landfall site failover SITE` starts the VM \
-                 from its replica"
-            .to_owned(),
+        message: "a restore may have left its images half written, so it is neither started nor replicated".to_owned(),
+        remedy: format!(
+            "start the node that ran the restore, which completes it; or start the VM at the other site: `landfall failover \
+             unplanned {vm}`; `landfall vm unbar {vm}` frees the images as they are"
+        ),
     }
 }
 

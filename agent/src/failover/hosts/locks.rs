@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::decide::failover::hosts::is_barred;
 use crate::failover::{CHECK_INTERVAL, Failover};
 use crate::node::changes::Changes;
+use crate::node::half_written::is_half_written;
 
 /// The pause after a replica could not be barred. `doctor` names the cause, which mostly needs a person.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
@@ -69,15 +70,22 @@ impl Failover {
         if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;
         }
+        if is_half_written(&self.node, vm) {
+            self.complete_restore(vm).await?;
+        }
         self.set_lock(vm, is_barred(&self.node.state(), vm, self.node.me)).await
     }
 
     /// Notifies the VM service. Only ever called by the one task that works on the VM.
     pub(in crate::failover) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
-        let service = self.node.vms.service()?;
         if !locked {
             self.clear_restore(vm).await?;
         }
+        self.lock(vm, locked).await
+    }
+
+    pub(in crate::failover) async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
+        let service = self.node.vms.service()?;
         // A call that fails may have had its effect.
         self.locks.0.lock().remove(&vm);
         let is_planted = planted::is(Bug::LeavingVmNotBarred);

@@ -13,7 +13,8 @@ use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::there::{There, ask_there};
-use crate::decide::failover::{is_held, last_content, learned, obstacles, wish_for};
+use crate::decide::failover::{debt, is_held, last_content, learned, obstacles, wish_for};
+use crate::failover::own_disks::debts;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
@@ -61,9 +62,9 @@ impl Failover {
         // Before anything else, in every state: this node may have come back with the VM.
         self.set_lock(vm, true).await?;
         match departure.state {
-            DepartureState::Preparing => match self.senders.refuse_paused(vm) {
+            DepartureState::Preparing => match self.refuse_hopeless(vm) {
                 Ok(()) => self.prepare(vm, &departure, &primary).await,
-                Err(paused) => self.give_up_departure(vm, &departure, paused).await,
+                Err(why) => self.give_up_departure(vm, &departure, why).await,
             },
             state => {
                 let step = match state {
@@ -89,6 +90,12 @@ impl Failover {
         }
     }
 
+    /// Refuses to wait any longer for a VM whose replication is paused, or that is past its deadline.
+    fn refuse_hopeless(&self, vm: VmId) -> Result<(), Refusal> {
+        self.senders.refuse_paused(vm)?;
+        debt::overdue(&self.node.state(), vm, debts::now(&self.node)).map_or(Ok(()), Err)
+    }
+
     /// Takes back a planned failover that cannot end, so that the VM does not stay off. A run takes all its VMs back.
     async fn give_up_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
         if self.node.state().site.run_of(vm).is_some() {
@@ -104,7 +111,10 @@ impl Failover {
     async fn look_there(&self, primary: &Primary) -> Result<(), Refusal> {
         match ask_there(&self.node, &self.node.state(), primary).await {
             There::Kept(refusal) => Err(refusal),
-            There::Runs | There::Off | There::Untold | There::Silent => Ok(()),
+            // Without a command, a person starts it.
+            There::Off if !primary.vm.launch.command.is_empty() => Ok(()),
+            There::Runs | There::Off | There::Untold => debts::settle(&self.node, primary.vm.id).await,
+            There::Silent => Ok(()),
         }
     }
 
@@ -192,7 +202,7 @@ impl Failover {
             if state.vm(vm).departure != Some(departure) || !is_sender {
                 return Ok(None);
             }
-            self.senders.refuse_paused(vm)?;
+            self.refuse_hopeless(vm)?;
             match self.sender_fault(vm) {
                 Some(fault) if last_without_fault.elapsed() >= patience => return Err(fault),
                 Some(_) => {}
@@ -245,6 +255,7 @@ impl Failover {
         if self.node.vms.vm(vm).is_none_or(|report| report.role != VmRole::Primary) {
             return Ok(());
         }
+        self.owe_start(vm).await?;
         let service = self.node.vms.service()?;
         timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
     }

@@ -1,13 +1,11 @@
-//! Which of its own images a VM gets when it comes home. The plan of a failback and the failback itself both ask here.
+//! Which images a VM has for itself at its home, and what each is to get when the VM comes home.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{DiskSpec, Replica, VmSpec};
-use landfall_proto::{Class, Refusal};
-use landfall_replica::evidence::Uses;
-use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable};
 use landfall_store::State;
@@ -15,30 +13,12 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
 use landfall_vm::service::VmRole;
 
-use super::new_images::{Objections, said};
+use super::survey::{Objections, Request};
+use crate::decide::failover::own_disks::{Change, Content, Disk, Fate, Purpose};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
-use crate::failover::running::ending::uses_of_others;
 use crate::keep::replicas::unsent;
-use crate::node::Node;
 use crate::node::blocking::blocking;
-
-/// Old images that can take the disks of their VM.
-pub(in crate::failover) struct Fit {
-    pub(in crate::failover) images: Vec<Image>,
-    /// Who else uses files of this host.
-    pub(in crate::failover) uses: Uses,
-    /// Those of them that are volumes, held.
-    pub(in crate::failover) volumes: Volumes,
-}
-
-pub(super) fn unusable(why: String) -> Refusal {
-    Refusal::new(Class::Refused, "old_image_unusable", why)
-}
-
-pub(super) fn none_here(node: &Node) -> Refusal {
-    unusable(format!("{}, which holds its replica, has none of them", node.name))
-}
 
 /// What is said of excluded `disks` that a VM gets back, and of the `branch` with the disks that it had instead.
 pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
@@ -85,32 +65,36 @@ impl Failover {
         images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
     }
 
-    /// Those of the `old` images that take the `disks` which the VM has now; refused unless all of them can.
-    pub(super) async fn fit(
+    /// Asks that `vm` gets the `wanted` disks in its `old` images. The `regained` ones stay as they are.
+    pub(super) async fn homecoming(
         &self,
         vm: &VmSpec,
-        old: Vec<Image>,
-        disks: Vec<DiskSpec>,
-        mut volumes: Volumes,
-    ) -> Result<Fit, Refusal> {
-        let count = old.len();
-        let images: Vec<Image> =
-            old.into_iter().filter(|image| disks.iter().any(|disk| disk.target == image.target)).collect();
-        if images.is_empty() {
-            return Err(none_here(&self.node));
-        }
-        let state = self.node.state();
-        let sent = disks.iter().filter(|disk| !excluded(&state, vm.id).contains(&disk.target)).count();
-        // A command names its disks itself, so it cannot take some from elsewhere.
-        if !self.node.vms.defines_vms().await? && (images.len() != count || images.len() != sent) {
-            return Err(unusable("it has other disks than when it left".to_owned()));
-        }
-        let uses = uses_of_others(&self.node, vm.id).await;
-        blocking(move || {
-            let uses = with_neighbours(uses, &images);
-            refuse_unfit(&images, &disks, &uses, &mut volumes).map(|()| Fit { images, uses, volumes })
+        old: &[Image],
+        wanted: &[DiskSpec],
+        regained: &[DiskTarget],
+    ) -> Result<Request, Refusal> {
+        let is_command = !self.node.vms.defines_vms().await?;
+        let has_disk = |target: &DiskTarget| is_command || is_disk_of_guest(target.as_str());
+        let coming = wanted.iter().filter(|disk| has_disk(&disk.target)).map(|disk| Disk {
+            target: disk.target.clone(),
+            is_excluded: regained.contains(&disk.target),
+            wanted: Some(Content { bytes: disk.bytes, change: Change::Unknown }),
+            image: old.iter().find(|image| image.target == disk.target).cloned(),
+        });
+        let left_over = old.iter().filter(|image| wanted.iter().all(|disk| disk.target != image.target));
+        let left_over = left_over.map(|image| Disk {
+            target: image.target.clone(),
+            is_excluded: false,
+            wanted: None,
+            image: Some(image.clone()),
+        });
+        Ok(Request {
+            vm: vm.clone(),
+            purpose: if is_command { Purpose::HomecomingOfCommand } else { Purpose::Homecoming },
+            disks: coming.chain(left_over).collect(),
+            objections: Objections::new(),
+            mount_points: Vec::new(),
         })
-        .await
     }
 
     /// The excluded disks that are still here, and for which the VM `has` another one.
@@ -135,48 +119,31 @@ impl Failover {
         let record = state.vm(vm);
         let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
         let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
+        let recorded = self.old_images(vm).await?;
         let (old, mut stand_ins) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
             Some(report) => (self.own_images(vm, &report.images), excluded(&state, vm).to_vec()),
             None => {
-                let old = self.old_images(vm).await?.filter(|old| Some(old.left_by) == record.lineage);
+                let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
                 let Some(replica) = record.replica else { return Ok(Vec::new()) };
                 (old.map(|old| old.images()).unwrap_or_default(), self.regained_disks(replica, has).await?)
             }
         };
         stand_ins.retain(has);
-        let mut wanted = disks.clone();
-        wanted.retain(|disk| !stand_ins.contains(&disk.target));
-        let defines_vms = self.node.vms.defines_vms().await?;
-        let (is_whole, mut notes) = match self.plan_images(spec, old, disks, wanted).await {
-            Ok(planned) => planned,
-            Err(why) if !defines_vms => return Ok(vec![from_replica(&why)]),
-            Err(why) => (false, vec![from_replica(&why)]),
+        let mut request = self.homecoming(spec, &old, &disks, &stand_ins).await?;
+        request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
+        let is_command = request.purpose == Purpose::HomecomingOfCommand;
+        let is_replaced = |(target, fate): &(DiskTarget, Fate)| {
+            matches!(fate, Fate::New { .. }) && old.iter().any(|image| image.target == *target)
         };
-        notes.extend(
-            (!is_whole).then(|| "libvirt's snapshots of it, if it had any here, stay with the old images".to_owned()),
-        );
+        let (mut notes, leaves_images) = match self.plan_disks(request, Volumes::default()).await {
+            Ok(planned) => (planned.plan.notes(), planned.plan.fates.iter().any(is_replaced)),
+            Err(why) if is_command => return Ok(vec![from_replica(&why)]),
+            Err(why) => (vec![from_replica(&why)], true),
+        };
+        if leaves_images {
+            notes.push("libvirt's snapshots of it, if it had any here, stay with the old images".to_owned());
+        }
         notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
         Ok(notes)
-    }
-
-    /// Whether `vm` keeps all its `old` images, and where its `disks` go. Only the `wanted` ones can get new images.
-    async fn plan_images(
-        &self,
-        vm: &VmSpec,
-        mut old: Vec<Image>,
-        disks: Vec<DiskSpec>,
-        wanted: Vec<DiskSpec>,
-    ) -> Result<(bool, Vec<String>), Refusal> {
-        let count = old.len();
-        let (new, _) = self.renewals(vm, old.clone(), Volumes::default(), wanted, Objections::new()).await?;
-        old.retain(|image| new.iter().all(|one| one.disk.target != image.target));
-        let (is_whole, mut notes) = (old.len() == count, Vec::new());
-        if !old.is_empty() || new.is_empty() {
-            let fit = self.fit(vm, old, disks, Volumes::default()).await?;
-            let paths: Vec<_> = fit.images.iter().map(|image| image.path.to_string_lossy()).collect();
-            notes.push(format!("its disks return to {} on {}", paths.join(", "), self.node.name));
-        }
-        notes.extend(new.iter().map(|one| said(&one.disk.target, &one.path, &one.why)));
-        Ok((is_whole, notes))
     }
 }

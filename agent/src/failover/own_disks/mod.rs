@@ -1,15 +1,17 @@
 //! All that writes into a VM's own images.
 //!
-//! - `failback` gives them what the VM has written at the other site, by `writing`;
+//! - `survey` has the plan made, for a dry run and again before the first write;
+//! - `failback` gives them what the VM has written at the other site, by `writing`; `choice` knows which are its own;
 //! - `moving_in` does that for a VM that was failed over to its home;
 //! - `restore` gives them an older state;
-//! - `choice` and `new_images` decide which image each disk gets, for the plan and for the run;
-//! - `volumes` has the other hosts bar the disks that they can reach.
+//! - `volumes` has the other hosts bar the disks that they can reach;
+//! - `debts` starts a VM again that was stopped for any of this.
 
 pub(super) mod choice;
+pub(super) mod debts;
 pub(super) mod failback;
 pub(super) mod moving_in;
-pub(super) mod new_images;
 pub(super) mod restore;
+mod survey;
 pub(super) mod volumes;
 pub(super) mod writing;

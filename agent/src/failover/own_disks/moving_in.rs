@@ -14,7 +14,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
-use super::choice::unusable;
+use crate::decide::failover::own_disks::unusable;
 use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
 use crate::failover::running::runs::{Wanted, silent};
@@ -71,6 +71,7 @@ impl Failover {
         if report.state == VmState::Running {
             // So that it starts again if it does not move in after all.
             folder.forget_start()?;
+            self.owe_start(vm).await?;
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         // This puts its definition and its firmware's state beside its images.

@@ -18,7 +18,7 @@ use landfall_vm::service::Terms;
 use landfall_vm::site::{Opening, Reservation};
 use tokio::time::timeout;
 
-use super::new_images::Objections;
+use super::survey::Objections;
 use crate::failover::Failover;
 use crate::failover::hosts::bars::is_away;
 use crate::node::blocking::blocking;
@@ -29,7 +29,7 @@ pub(super) const NOT_WRITABLE: &str = "volume_not_writable";
 const BAR_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Those of `images` that other hosts may reach.
-pub(super) async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
+async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
     blocking(move || {
         images.retain(|image| links::is_on_volume(&image.path));
         Ok(images)
@@ -62,20 +62,21 @@ impl Failover {
         state.members.values().filter(move |member| state.level >= Level(5) && !member.witness && member.id != me)
     }
 
-    /// Why those of `images` that are volumes cannot be written, as far as that is known without asking.
-    pub(super) async fn unbarrable(&self, images: Vec<Image>) -> Result<Objections, Refusal> {
-        let (state, view) = (self.node.state(), self.node.view.borrow().clone());
+    /// Why `volumes` cannot be written, as far as that is known without asking.
+    pub(super) fn unbarrable(&self, volumes: Vec<Image>) -> Objections {
+        let state = self.node.state();
+        let view = self.node.view.borrow().clone();
         let is_silent = |member: &&Member| !view.get(&member.id).is_some_and(|seen| seen.live);
-        let Some(Member { node, .. }) = self.other_hosts(&state).find(is_silent) else { return Ok(Objections::new()) };
+        let Some(Member { node, .. }) = self.other_hosts(&state).find(is_silent) else { return Objections::new() };
         let objection = |image: Image| {
             let why = format!(
                 "{node} does not answer, and could start a VM from {} while that is written (start {node}, or run \
                  `landfall node remove {node}`)",
                 shown(&image)
             );
-            (image.target, why)
+            (image.target, Refusal::new(Class::Refused, NOT_WRITABLE, why))
         };
-        Ok(on_volumes(images).await?.into_iter().map(objection).collect())
+        volumes.into_iter().map(objection).collect()
     }
 
     /// Has the other nodes bar exactly these `volumes` of `vm`, without waiting for them.

@@ -6,21 +6,21 @@ use landfall_proto::model::{DiskSpec, PromotionId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{ONLY_COPY, Uses};
-use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
+use landfall_replica::folder::{PinnedPoint, PointsDisk};
 use landfall_replica::image::Image;
-use landfall_replica::image::durable::folder_of;
+use landfall_replica::image::durable::{folder_of, free_bytes};
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
 use tokio::time::sleep;
 
-use super::choice::{Fit, none_here};
 use super::failback::arriving;
-use super::new_images::{Objections, Renewal, check_room, said};
+use super::survey::{Objections, Planned};
 use super::volumes::NOT_WRITABLE;
+use crate::decide::failover::own_disks::{Change, Fate, Plan, new_image_note, none_on, refuse_new_image, unusable};
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::Wanted;
 use crate::failover::{Failover, RETRY_PAUSE};
@@ -88,6 +88,16 @@ struct Source {
     earlier: Vec<PinnedPoint>,
 }
 
+impl Source {
+    /// How the disk `target` differs from what its image holds. Blocks.
+    fn change(&self, target: &DiskTarget) -> Change {
+        let held = self.earlier.iter().find(|point| Some(point.entry().sequence) == self.old.point_of(target));
+        let overlap =
+            held.and_then(|point| PointsDisk { point: &self.to, target }.overlap(PointsDisk { point, target }).ok());
+        overlap.map_or(Change::Unknown, Change::Estimated)
+    }
+}
+
 /// How a pass has ended.
 struct Written {
     /// The record of the images afterwards.
@@ -101,18 +111,28 @@ fn disk_at_fault(why: &Refusal, is_last_try: bool) -> Option<DiskTarget> {
     why.field.as_deref().filter(|_| is_about_disk)?.parse().ok()
 }
 
-/// The disks that run from the images that `fit`, and which of those images are new.
-fn own_disks(old: &OldImages, fit: &Fit) -> OwnDisks {
-    let disks: Vec<DiskTarget> = fit.images.iter().map(|image| image.target.clone()).collect();
+/// The disks that run from own images by `plan`, and which of those images are new.
+fn own_disks(old: &OldImages, plan: &Plan) -> OwnDisks {
+    let disks: Vec<DiskTarget> = plan.written().map(|image| image.target.clone()).collect();
     let mut new = old.new_images();
     new.retain(|(image, _)| disks.contains(&image.target));
-    let notes: Vec<String> = new.iter().map(|(image, why)| said(&image.target, &image.path, why)).collect();
+    let notes: Vec<String> = new.iter().map(|(image, why)| new_image_note(&image.target, &image.path, why)).collect();
     OwnDisks {
         disks,
         why_not: (!notes.is_empty()).then(|| notes.join("; ")),
         new: new.into_iter().map(|(image, _)| (image.target, image.path)).collect(),
         ..OwnDisks::default()
     }
+}
+
+/// Blocks.
+fn make_new_images(old: &mut OldImages, plan: &Plan) -> Result<(), Refusal> {
+    for (target, fate) in &plan.fates {
+        if let Fate::New { path, bytes, why } = fate {
+            old.replace(&DiskSpec { target: target.clone(), bytes: *bytes }, path.clone(), why.clone())?;
+        }
+    }
+    Ok(())
 }
 
 impl Failover {
@@ -129,7 +149,7 @@ impl Failover {
             let is_last_try = !why.is_retryable() || tries == TRIES;
             let may_get_new = self.node.vms.defines_vms().await?;
             if let Some(disk) = disk_at_fault(&why, is_last_try).filter(|_| may_get_new)
-                && objections.insert(disk, why.message.clone()).is_none()
+                && objections.insert(disk, why.clone()).is_none()
             {
                 continue;
             }
@@ -161,27 +181,59 @@ impl Failover {
         if !self.node.state().homes.contains(&vm) {
             return Ok(OwnDisks::default());
         }
-        let Source { old, to, earlier } = self.source(replica, pass).await?;
+        let source = self.source(replica, pass).await?;
         let mut volumes = Volumes::default();
         self.change_home(vm, |home| {
-            home.signs.branch = (old.is_held && !old.was_sent).then_some(old.left_by);
+            home.signs.branch = (source.old.is_held && !source.old.was_sent).then_some(source.old.left_by);
             volumes = std::mem::take(&mut home.volumes);
         });
-        let disks: Vec<DiskSpec> = to.entry().specs().into_iter().map(|(disk, _)| disk).collect();
-        let (old, volumes) = self.renew(replica, old, volumes, disks.clone(), objections).await?;
-        let fit = self.fit(&replica.vm, old.images(), disks, volumes).await?;
-        let own = own_disks(&old, &fit);
-        self.write_reserved(replica, pass, Source { old, to, earlier }, fit).await?;
+        let (mut source, mut planned) = self.plan_home(replica, source, objections, volumes).await?;
+        if planned.plan.has_new_images() {
+            source = blocking(move || make_new_images(&mut source.old, &planned.plan).map(|()| source)).await?;
+            (source, planned) = self.plan_home(replica, source, Objections::new(), planned.volumes).await?;
+        }
+        if let Some((_, Fate::New { why, .. })) =
+            planned.plan.fates.iter().find(|(_, fate)| matches!(fate, Fate::New { .. }))
+        {
+            return Err(unusable(why.clone()).into());
+        }
+        let own = own_disks(&source.old, &planned.plan);
+        self.write_reserved(replica, pass, source, planned).await?;
         Ok(own)
+    }
+
+    /// The plan of writing `source` into the images as they are now.
+    async fn plan_home(
+        &self,
+        replica: &Replica,
+        source: Source,
+        mut objections: Objections,
+        volumes: Volumes,
+    ) -> Result<(Source, Planned), Refusal> {
+        let wanted: Vec<DiskSpec> = source.to.entry().specs().into_iter().map(|(disk, _)| disk).collect();
+        let regained = self.regained_disks(replica, |_| true).await?;
+        let mut request = self.homecoming(&replica.vm, &source.old.images(), &wanted, &regained).await?;
+        // An objection concerns the image that a new one has replaced.
+        objections.retain(|disk, _| source.old.new_images().iter().all(|(image, _)| image.target != *disk));
+        request.objections = objections;
+        request.mount_points.clone_from(&source.old.mount_points);
+        let (source, request) = blocking(move || {
+            for disk in &mut request.disks {
+                disk.wanted.iter_mut().for_each(|content| content.change = source.change(&disk.target));
+            }
+            Ok((source, request))
+        })
+        .await?;
+        Ok((source, self.plan_disks(request, volumes).await?))
     }
 
     /// Keeps what the images hold as a branch, and pins the points.
     async fn source(&self, replica: &Replica, pass: &Pass) -> Result<Source, Refusal> {
         let vm = replica.vm.id;
         let state = self.node.state();
-        let left_by = state.lineage(vm).unwrap_or(NEVER_LEFT);
+        let left_by = state.left_by(vm).unwrap_or(NEVER_LEFT);
         let may_get_new = self.node.vms.defines_vms().await?;
-        let missing = none_here(&self.node);
+        let missing = none_on(&self.node.name);
         let until = expiry(&self.node);
         let point = pass.point();
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
@@ -199,32 +251,19 @@ impl Failover {
         Ok(source)
     }
 
-    /// Makes the new images that `disks` need.
-    async fn renew(
+    /// Bars the images of a plan, writes them, and lifts the bars of those that are whole.
+    async fn write_reserved(
         &self,
         replica: &Replica,
-        mut old: OldImages,
-        volumes: Volumes,
-        mut disks: Vec<DiskSpec>,
-        mut objections: Objections,
-    ) -> Result<(OldImages, Volumes), Refusal> {
-        let regained = self.regained_disks(replica, |_| true).await?;
-        disks.retain(|disk| !regained.contains(&disk.target));
-        objections.retain(|disk, _| old.new_images().iter().all(|(image, _)| image.target != *disk));
-        let (new, volumes) = self.renewals(&replica.vm, old.images(), volumes, disks, objections).await?;
-        blocking(move || {
-            new.into_iter().try_for_each(|Renewal { disk, path, why }| old.replace(&disk, path, why))?;
-            Ok((old, volumes))
-        })
-        .await
-    }
-
-    /// Bars the images that `fit`, writes them, and lifts the bars of those that are whole.
-    async fn write_reserved(&self, replica: &Replica, pass: &Pass, source: Source, fit: Fit) -> Result<(), Unwritten> {
+        pass: &Pass,
+        source: Source,
+        planned: Planned,
+    ) -> Result<(), Unwritten> {
         let vm = replica.vm.id;
         let service = self.node.vms.service()?;
         let terms = self.terms(replica).await?;
-        let Fit { mut images, uses, volumes } = fit;
+        let Planned { plan, uses, volumes } = planned;
+        let mut images: Vec<Image> = plan.written().cloned().collect();
         // No definition names a new image yet.
         let new = source.old.new_images();
         images.retain(|image| new.iter().all(|(new, _)| new.path != image.path));
@@ -261,7 +300,9 @@ impl Failover {
             if has_run_ended {
                 return Err(run_ended());
             }
-            new.iter().try_for_each(|(image, _)| check_room(folder_of(&image.path), 0))?;
+            for folder in new.iter().map(|(image, _)| folder_of(&image.path)) {
+                refuse_new_image(folder, free_bytes(folder)?, 0)?;
+            }
             // All of it is written only once it has been read back.
             let percent = Some(percent.min(99) as u8);
             self.change_home(vm, |home| home.signs.written_percent = home.signs.written_percent.max(percent));

@@ -11,17 +11,19 @@ use std::time::Duration;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
-use landfall_proto::model::{Command, DiskSpec, FailoverStep, Replica, Return};
+use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::decide::vms::verb::command_of;
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::files::allocated;
+use crate::keep::replicas::identity::seen_disks;
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::node::{question, sightings};
@@ -82,16 +84,22 @@ impl Failover {
         }
         self.share_definition(vm).await?;
         let until = expiry(&self.node);
-        let end = blocking(move || {
+        let state = self.node.state();
+        let (end, taken) = blocking(move || {
             // Before a newer point pushes it out: a failback will overwrite the images.
             if let Some(mut old) = guard.old_images(back.id) {
                 guard.hold_old_point(&mut old, until)?;
             }
-            guard.end_by(back.id)
+            Ok((guard.end_by(back.id)?, taken_in(&state, &guard, back)?))
         })
         .await?;
         self.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
-        self.commit(vm, FailoverStep::Returned { id: back.id }).await?;
+        match taken {
+            Some(taken) => {
+                _ = self.node.proposer.commit(command_of(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
+            }
+            None => _ = self.commit(vm, FailoverStep::Returned { id: back.id }).await?,
+        }
         let message = format!(
             "the disks of {} are now a point of its replica here: only the differences are sent",
             replica.vm.name
@@ -99,7 +107,7 @@ impl Failover {
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
         // The sender waits only for this. A lost notice is harmless: the sender retries automatically.
         let state = self.node.state();
-        if let Some(peer) = state.peers.get(&replica.primary) {
+        if let Some(peer) = state.peers.get(&replica.primary).filter(|_| state.rewound_under(vm).is_none()) {
             drop(peers::first_answer(&self.node, peer, &question::resumed(vm)).await);
         }
         Ok(())
@@ -168,6 +176,14 @@ impl Failover {
         })
         .await
     }
+}
+
+/// The point that was made of the old disks, if this site records that. Blocks.
+fn taken_in(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
+    let Some(newest) = store.manifest().newest().filter(|_| state.level >= Level(6)) else { return Ok(None) };
+    let began_with = state.present_stay(store.manifest().vm).map(|stay| stay.from);
+    let is_abandoned = back.branch && newest.root != back.point.root;
+    Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: seen_disks(store, began_with)? }))
 }
 
 /// The replica's disks as far as the old copy has them. The others are sent like a disk that was added or has grown:

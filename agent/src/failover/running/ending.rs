@@ -11,6 +11,7 @@ use landfall_proto::model::{Command, PromotionId, Replica};
 use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
 use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
 use landfall_replica::folder::closing::{End, Host};
+use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::run::has_failovers;
 use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
 use landfall_vm::service::VmRole;
@@ -62,7 +63,7 @@ impl Failover {
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
         self.replicas.record(replica.vm.id, replica.epoch, &store);
-        Ok(kept)
+        self.guard_points(replica.vm.id).await.map(|()| kept)
     }
 
     /// Ends the failovers whose VM is gone from this node.
@@ -78,6 +79,7 @@ impl Failover {
         let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;
         self.replicas.record(vm, replica.epoch, &store);
         drop(store);
+        self.guard_points(vm).await?;
         if !replica.is_kept_at(self.node.me) {
             // The store was opened only for this; copying it or removing the branch needs the folder.
             self.replicas.close(vm).await;
@@ -103,7 +105,11 @@ impl Failover {
             rhythm.tick().await;
             let locations: Vec<PathBuf> =
                 self.node.config.storage.iter().map(|location| location.path.clone()).collect();
-            let Ok((branches, with_runs)) = blocking(move || Ok(found_at(&locations))).await else { continue };
+            let Ok(Found { branches, with_runs, overwritten }) = blocking(move || Ok(found_at(&locations))).await
+            else {
+                continue;
+            };
+            self.sweep_guards(&with_runs, &overwritten).await;
             let (state, now) = (self.node.state(), self.node.outside.clock.wall());
             for (vm, branch) in branches.into_iter().filter(|(_, branch)| branch.expires_at.is_some_and(|at| at <= now))
             {
@@ -148,14 +154,27 @@ impl Failover {
     }
 }
 
-/// The branches at the storage `locations`, and the VMs that have the images of a failover there. Blocks.
-fn found_at(locations: &[PathBuf]) -> (Vec<(VmId, Branch)>, BTreeSet<VmId>) {
-    let (mut branches, mut with_runs) = (Vec::new(), BTreeSet::new());
+/// What lies at the storage locations of a node.
+#[derive(Default)]
+struct Found {
+    branches: Vec<(VmId, Branch)>,
+    /// The VMs that have the images of a failover there.
+    with_runs: BTreeSet<VmId>,
+    /// The VMs into whose points a VM has written.
+    overwritten: BTreeSet<VmId>,
+}
+
+/// Blocks.
+fn found_at(locations: &[PathBuf]) -> Found {
+    let mut found = Found::default();
     for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
         let name = folder.file_name().to_string_lossy().into_owned();
         let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
-        branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
-        with_runs.extend((name == vm.to_string() && has_failovers(&folder.path())).then_some(vm));
+        found.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
+        if name == vm.to_string() {
+            found.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
+            found.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
+        }
     }
-    (branches, with_runs)
+    found
 }

@@ -4,11 +4,13 @@
 //! - `network`, `seed_image` and `drill_network` connect it;
 //! - `obstacles` and `rehearsal` say beforehand what would keep it from running, or would change;
 //! - `cancelling` ends a failover, `unwanted` a test, and `ending` removes their files on evidence;
+//! - `guarding` keeps a VM from writing into the points below it;
 //! - `kept` has the other copies list what a completed failover has left.
 
 pub(super) mod cancelling;
 pub(super) mod drill_network;
 pub(super) mod ending;
+pub(super) mod guarding;
 pub(super) mod images;
 pub(super) mod kept;
 pub(super) mod network;

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use super::network;
 use crate::decide::failover::command;
 use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
 use crate::node::sightings;
 use landfall_api::events::Happening;
@@ -156,13 +157,14 @@ impl Failover {
             return Ok(());
         }
         let store = self.replicas.store(&run.replica).await?;
-        let (id, point, test) = (run.id, run.point, run.test);
+        let Wanted { id, test, .. } = run;
         if !test {
             let mut guard = Arc::clone(&store).lock_owned().await;
             let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
             blocking(move || replicas.make_room(&replica, &mut guard)).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
+        self.guard_points(vm).await?;
         if !test {
             // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM moves in.
             self.commit(vm, FailoverStep::Start { id }).await?;
@@ -173,31 +175,7 @@ impl Failover {
             self.close_moved_out(&run, &store).await?;
         }
         let own = folder.own_disks()?.unwrap_or_default();
-        let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
-        let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
-        if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
-            tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
-        }
-        let is_compared = !folder.is_of_branch();
-        let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
-        let (mut guard, now) = (Arc::clone(&store).lock_owned().await, self.node.outside.clock.wall());
-        blocking(move || {
-            if all_raw {
-                // Every byte was compared with its hash while it was copied.
-                if let Some(entry) = guard.manifest().point(point.sequence).filter(|_| is_compared).cloned() {
-                    let known = guard.damage_of(&entry);
-                    guard.take_examined(&entry, now, &[], &known)?;
-                }
-                guard.release_run(id)?;
-            }
-            // An older point may be the only whole one.
-            let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
-            if completed && is_whole { guard.retain_only(point.sequence) } else { Ok(()) }
-        })
-        .await?;
-        if completed || all_raw {
-            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
-        }
+        let completed = self.settle_points(&run, &store, &folder, &own).await?;
         if !test {
             // It may have been locked here as a primary, before it came back as a replica.
             self.set_lock(vm, false).await?;
@@ -212,6 +190,52 @@ impl Failover {
         self.start(&run, &folder, own).await?;
         self.settled.lock().insert((id, completed));
         Ok(())
+    }
+
+    /// Has the point of `run` read back or released, and removes the others if the failover is complete. Returns whether it is.
+    async fn settle_points(
+        &self,
+        run: &Wanted,
+        store: &SharedStore,
+        folder: &RunFolder,
+        own: &OwnDisks,
+    ) -> Result<bool, Refusal> {
+        let Wanted { id, point, .. } = *run;
+        let vm = run.replica.vm.id;
+        let all_raw = own.disks.is_empty() && run.replica.vm.disks.iter().all(|disk| run.is_raw(&disk.target));
+        let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
+        if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
+            tracing::warn!(%vm, %refusal, "the VM starts, but its point is not being read back");
+        }
+        let is_compared = !folder.is_of_branch();
+        let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
+        if completed {
+            self.mark_taken_points(&self.node.vms.service()?.list().await?).await?;
+        }
+        let (mut guard, now) = (Arc::clone(store).lock_owned().await, self.node.outside.clock.wall());
+        blocking(move || {
+            if all_raw {
+                // Every byte was compared with its hash while it was copied.
+                if let Some(entry) = guard.manifest().point(point.sequence).filter(|_| is_compared).cloned() {
+                    let known = guard.damage_of(&entry);
+                    guard.take_examined(&entry, now, &[], &known)?;
+                }
+                guard.release_run(id)?;
+            }
+            // An older point may be the only whole one.
+            let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
+            // A commit into a point's file may be under way.
+            if completed && is_whole && !guard.is_touched(point.sequence) {
+                guard.retain_only(point.sequence)
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
+        if completed || all_raw {
+            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
+        }
+        Ok(completed)
     }
 
     /// Whether this node has started `vm` for the failover `id`, in any boot.

@@ -17,7 +17,7 @@ impl Failover {
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
         terms.trusted = state.is_trusted(&replica.primary);
-        terms.left_by = state.lineage(replica.vm.id).map(|id| id.to_string());
+        terms.left_by = state.left_by(replica.vm.id).map(|id| id.to_string());
         terms.networks = state.allowance(&replica.primary).networks;
         if let Some(definition) = own.as_ref().or(state.home_definition(replica.vm.id)) {
             terms.retired = Some(definition.xml.clone());
@@ -39,7 +39,7 @@ impl Failover {
     async fn retired_here(&self, vm: VmId) -> Result<Option<HomeDefinition>, Refusal> {
         let (state, node) = (self.node.state(), self.node.name.clone());
         let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
-        let Some((path, left_by)) = path.zip(state.lineage(vm)).filter(|_| state.homes.contains(&vm)) else {
+        let Some((path, left_by)) = path.zip(state.left_by(vm)).filter(|_| state.homes.contains(&vm)) else {
             return Ok(None);
         };
         blocking(move || Ok(retired_definition(&path, vm, left_by).map(|xml| HomeDefinition { left_by, node, xml })))

@@ -5,10 +5,10 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
-use landfall_proto::id::{Fingerprint, Fqdn};
+use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn};
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::{FetchAnswer, FetchHello};
-use landfall_proto::model::PointName;
+use landfall_proto::model::{PointName, SameDisk};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::changes::changes;
 use landfall_replica::image::tree::MAX_DISKS;
@@ -19,11 +19,27 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{FRAMES_AHEAD, Receiver};
+use crate::keep::replicas::identity::TwoPoints;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
 
 /// How long the primary may take no frame. Both points are pinned meanwhile.
 const STALL: Duration = Duration::from_secs(60);
+
+/// The disks that a primary has `asked` for by their present names. One of version 0.3.0 takes a name for the disk.
+fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
+    let pair = |target: &DiskTarget| {
+        same.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
+            Refusal::new(
+                Class::Refused,
+                "disks_changed",
+                format!("its disk {target} is not the {target} of that point"),
+            )
+            .remedy("repeat the restore once all nodes of both sites have the same version")
+        })
+    };
+    asked.iter().map(pair).collect()
+}
 
 impl Receiver {
     pub(super) async fn serve_fetch(
@@ -70,11 +86,12 @@ impl Receiver {
             pinned if pinned.entry().root == point.root => Ok(pinned),
             _ => Err(Refusal::not_found("point", &point.sequence.to_string())),
         };
-        let (old, new) = (pin(from)?, pin(to)?);
+        let points = TwoPoints::of(&store, pin(to)?, pin(from)?);
         drop(store);
         let message = format!("{primary} fetches point {} of {}, to restore it", to.sequence, replica.vm.name);
         self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
         let mut packer = Packer::new(state.resolved_settings().compression);
+        let state = std::sync::Arc::clone(&state);
         blocking(move || {
             let (_reading, mut extents) = (reading, 0);
             let send = |answer| {
@@ -82,7 +99,8 @@ impl Receiver {
                 let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
                 sent.ok_or_else(|| Refusal::new(Class::Unreachable, "copy_broken", "another session has begun"))
             };
-            changes(&old, &new, &disks, &mut |extent| {
+            let disks = paired(&disks, &points.same_disks(&state, vm))?;
+            changes(&points.now, &points.then, &disks, &mut |extent| {
                 extents += u64::from(extent.is_some());
                 match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
                     Some(Some(Carried::Plain(extent))) => send(FetchAnswer::Part(DataRequest::Extent(extent))),

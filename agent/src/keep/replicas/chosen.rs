@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Hold, HoldReason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -50,11 +51,22 @@ impl Chosen {
         held.push((sequence, now + HELD_FOR));
     }
 
-    pub(super) fn holds(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
-        self.1.lock().get(&vm).into_iter().flatten().any(|(point, until)| *point == sequence && now < *until)
+    /// Why the point `sequence` stays `now`, which is `wall` by the clock.
+    pub(super) fn holds(&self, vm: VmId, sequence: u64, now: Instant, wall: UnixMillis) -> Vec<Hold> {
+        let asked = self
+            .1
+            .lock()
+            .get(&vm)
+            .into_iter()
+            .flatten()
+            .find(|(point, until)| *point == sequence && now < *until)
+            .copied();
+        let asked =
+            asked.map(|(_, until)| HoldReason::Asked.until(UnixMillis(wall.0 + (until - now).as_millis() as u64)));
+        asked.into_iter().chain(self.keeps(vm, sequence, now).then_some(HoldReason::Chosen.undated())).collect()
     }
 
-    pub(super) fn keeps(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
+    fn keeps(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
         self.0.lock().get(&vm).is_some_and(|(chosen, until)| *chosen == sequence && now < *until)
     }
 

@@ -6,7 +6,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::site::KeptBranch;
-use landfall_proto::model::{PointName, Replica};
+use landfall_proto::model::{HeldPoint, PointName, Replica};
+use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::branch::{Branch, described};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::image::durable;
@@ -90,6 +91,20 @@ impl Replicas {
             blocking(move || Ok(folders.iter().flat_map(|(_, folder)| described(folder)).map(kept).collect())).await?;
         all.truncate(fits(&all));
         Ok(all)
+    }
+
+    /// Why each point of `vm` stays, oldest first.
+    pub(crate) async fn holds(&self, vm: VmId) -> Result<Vec<HeldPoint>, Refusal> {
+        let _reading = self.read(vm);
+        let store = self.store(&self.history(vm).await?).await?.lock_owned().await;
+        let state = self.node.state();
+        let stays = state.own_stays(vm);
+        let held = |point: &PointEntry| HeldPoint {
+            point: point.sequence,
+            is_abandoned: stays.iter().any(|stay| stay.abandons(point.sequence)),
+            holds: store.holds(point),
+        };
+        Ok(store.manifest().points.iter().map(held).collect())
     }
 
     /// Removes points that an operator has named. Returns the bytes that have become free, and the newest point.

@@ -15,6 +15,7 @@ pub(crate) mod shares;
 
 mod chosen;
 mod history;
+pub(crate) mod identity;
 mod registration;
 mod replaying;
 mod scrubbing;
@@ -278,7 +279,7 @@ impl Replicas {
     /// Records a store's state for [`Replicas::figures`], so that a query never waits for the disk.
     pub fn record(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
-        self.sightings.see(vm, &points, self.node.outside.clock.wall());
+        self.sightings.see(&self.node.state(), vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
         let unlisted = store.staged_log().is_some();

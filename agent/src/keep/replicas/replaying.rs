@@ -51,7 +51,7 @@ impl Replicas {
             }
             let sequence = match which {
                 Which::Number(sequence) => sequence,
-                Which::Before(time) => this.newest_before(&store, time)?,
+                Which::Before(time) => this.newest_before(&replica, &store, time)?,
             };
             if let Some(replay) = store.begin_replay(sequence)? {
                 this.replay(&replica, shared, (which, sequence), replay);
@@ -85,10 +85,10 @@ impl Replicas {
     }
 
     /// The number of the newest point or tick that had arrived by `time`. Blocks.
-    fn newest_before(&self, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
+    fn newest_before(&self, replica: &Replica, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
         let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());
-        let tick = store.trail().before(time, &store.sound_points());
+        let tick = self.own_tick(replica, &store.trail(), &store.sound_points(), time)?;
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is of {}", Utc(point.taken_at)));
             let message = format!("the VM has no point from before {}{}", Utc(time), oldest.unwrap_or_default());

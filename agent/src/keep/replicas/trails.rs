@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::rewind::{TrailListing, Window};
 use landfall_proto::model::Replica;
-use landfall_replica::folder::trail::{Leg, Trail};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::trail::{Leg, Tick, Trail};
 use landfall_store::State;
 use tokio::time::sleep;
 
 use super::Replicas;
+use crate::decide::keep::dating::SHOWN_TWICE;
+use crate::decide::keep::holds;
 use crate::decide::keep::share::Limit;
 use crate::decide::operations::causes::span;
 use crate::node::blocking::blocking;
@@ -45,8 +47,7 @@ impl Replicas {
 
     pub(crate) async fn list_trail(&self, vm: VmId, window: Window) -> Result<TrailListing, Refusal> {
         let (replica, folder, points) = self.past(vm).await?;
-        let interval = self.node.config.testing.interval.map(|interval| interval.as_millis() as u64);
-        let pause_ms = PAUSE_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000);
+        let pause_ms = self.pause_ms(&replica);
         let (state, sound) = (self.node.state(), sound(&points));
         Ok(TrailListing {
             node: self.node.name.clone(),
@@ -57,10 +58,37 @@ impl Replicas {
         })
     }
 
-    /// The newest tick that had arrived by `time`.
+    fn pause_ms(&self, replica: &Replica) -> u64 {
+        let interval = self.node.config.testing.interval.map(|interval| interval.as_millis() as u64);
+        PAUSE_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000)
+    }
+
+    /// The newest tick of the VM's own lineage that had arrived by `time`. Blocks.
+    pub(super) fn own_tick(
+        &self,
+        replica: &Replica,
+        trail: &Trail,
+        sound: &[Tip],
+        time: UnixMillis,
+    ) -> Result<Option<Tick>, Refusal> {
+        let vm = replica.vm.id;
+        if trail.has_shown_twice(time, self.pause_ms(replica)) {
+            let message = format!("the clock of {} was set back, and has shown {} twice", self.node.name, Utc(time));
+            let remedy = format!(
+                "choose by number with --point; `landfall point list {vm} --from {}` has them in order",
+                Utc(time)
+            );
+            return Err(Refusal::new(Class::Refused, SHOWN_TWICE, message).field("before").remedy(remedy));
+        }
+        let abandoned = holds::abandoned(&self.node.state(), vm);
+        Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
+    }
+
+    /// The same, without waiting for the store.
     pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
-        let (_, folder, points) = self.past(vm).await?;
-        let tick = blocking(move || Ok(Trail::of(&folder).before(time, &sound(&points)))).await?;
+        let (replica, folder, points) = self.past(vm).await?;
+        let this = self.clone();
+        let tick = blocking(move || this.own_tick(&replica, &Trail::of(&folder), &sound(&points), time)).await?;
         tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "of that time"))
     }
 

@@ -1,17 +1,17 @@
-//! Protects the point that a failover will read, until it is pinned, kept and labelled points, and that of a replaced primary.
+//! Tells a replica's store why its points stay, as far as its folder does not show that.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Level;
-use landfall_proto::model::RunStep;
+use landfall_proto::model::{Hold, HoldReason};
 use landfall_proto::seam::Clock;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
 use super::chosen::Chosen;
-use crate::decide::keep::take_over;
+use crate::decide::keep::holds;
 use crate::node::Node;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
@@ -26,6 +26,7 @@ pub(super) struct Committed {
     consensus: Consensus,
     clock: Arc<dyn Clock>,
     vm: VmId,
+    day_ms: u64,
     since: Instant,
     pulse: Pulse,
     chosen: Chosen,
@@ -39,6 +40,7 @@ impl Committed {
             consensus: node.consensus.clone(),
             clock: Arc::clone(&node.outside.clock),
             vm,
+            day_ms: node.config.testing.day_ms(),
             since: node.since,
             pulse,
             chosen,
@@ -48,35 +50,20 @@ impl Committed {
 }
 
 impl Wants for Committed {
-    fn wants(&self, sequence: u64) -> bool {
-        let is_unknowing = !self.consensus.has_caught_up() && self.since.elapsed() < UNKNOWING;
-        if is_unknowing || self.chosen.keeps(self.vm, sequence, Instant::now()) {
-            return true;
-        }
+    fn holds(&self, sequence: u64) -> Vec<Hold> {
         let state = self.consensus.state();
-        let tested = state.vm(self.vm).test.map(|test| test.point.sequence);
-        let promoted = state.vm(self.vm).promotion.map(|promotion| promotion.point.sequence);
-        let waiting = state.site.run_of(self.vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
-        let planned = waiting.and_then(|(_, row)| row.progress.point).map(|point| point.sequence);
-        let rewound = state.rewinds_to(self.vm).map(|point| point.sequence);
-        [tested, promoted, planned, rewound].contains(&Some(sequence))
-    }
-
-    fn retains(&self, sequence: u64) -> bool {
-        let state = self.consensus.state();
-        let may_be_kept =
-            !self.consensus.has_caught_up() && self.opened_with.get().is_none_or(|newest| sequence <= *newest);
-        // Reading the points of a former replica must not cost any of them.
-        let is_former = self.consensus.has_caught_up() && !state.replicas.contains(&self.vm);
-        if may_be_kept || is_former || state.site.kept(self.vm, sequence).is_some() {
-            return true;
+        let now = self.clock.wall();
+        let mut holds = holds::committed(&state, self.vm, sequence, now, self.day_ms);
+        holds.extend(self.chosen.holds(self.vm, sequence, Instant::now(), now));
+        if !self.consensus.has_caught_up() {
+            let may_be_kept = self.opened_with.get().is_none_or(|newest| sequence <= *newest);
+            holds.extend((self.since.elapsed() < UNKNOWING).then_some(HoldReason::Chosen.undated()));
+            holds.extend(may_be_kept.then_some(HoldReason::Kept.undated()));
+        } else if !state.replicas.contains(&self.vm) {
+            // Reading the points of a former replica must not cost any of them.
+            holds.push(HoldReason::Former.undated());
         }
-        let is_labelled = state.site.labels_of(self.vm, self.clock.wall()).any(|one| one.point.sequence == sequence);
-        if is_labelled || self.chosen.holds(self.vm, sequence, Instant::now()) {
-            return true;
-        }
-        let mut replaced = state.replaced.get(&self.vm).into_iter().flatten();
-        replaced.any(|(point, at)| *point == sequence && take_over::is_retained(*at, self.clock.wall()))
+        holds
     }
 
     fn rewind(&self) -> Option<Duration> {

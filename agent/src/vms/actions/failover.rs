@@ -8,19 +8,18 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Command, FailoverStep, HistoryStep, PointName, PromotionId, Replica};
-use landfall_proto::planted::{self, Bug};
+use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::FILLED_BY;
 use tokio::time::timeout;
 
+use self::loss::choose;
 use super::branches;
 use super::network;
 use super::planned;
 use super::proofs::START_FIRST_SECONDS;
-use crate::decide::failover::loss;
 use crate::decide::vms::verb::{self, Choice, no_replica};
 use crate::failover::running::rehearsal;
 use crate::node::question;
@@ -36,7 +35,8 @@ use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 
 mod effect;
-mod history;
+pub(crate) mod history;
+mod loss;
 mod primary;
 mod sound;
 
@@ -315,7 +315,7 @@ async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &Failo
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
-                    choose(parts, &holder.points, point, prepared);
+                    choose(parts, replica, &holder.points, point, prepared).await;
                     prepared.is_recovery |= newest(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
                         sound::plan(parts, state, replica, &holder, point, request, prepared).await;
@@ -353,19 +353,6 @@ pub(crate) async fn step_of_run(
     }
     state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(parts, site, &mut prepared));
     history::step(&parts.node.state(), vm, request.action, &prepared)
-}
-
-fn choose(parts: &Parts, points: &[Point], point: &Point, prepared: &mut Prepared) {
-    prepared.choice.loss = loss(points, point, parts.node.outside.clock.wall().0);
-    if planted::is(Bug::LossNotAnnounced) {
-        prepared.choice.loss = Default::default();
-    }
-    prepared.plan.point = Some(point.sequence);
-    prepared.plan.taken_at = Some(point.taken_at.into());
-    prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));
-    prepared.plan.loss_bytes = Some(prepared.choice.loss.bytes);
-    prepared.choice.point = Some(PointName { sequence: point.sequence, root: point.root });
-    prepared.chosen = Some(point.clone());
 }
 
 /// Decides what must happen before the chosen point runs. The point has no known damage.

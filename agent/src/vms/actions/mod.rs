@@ -19,3 +19,4 @@ pub(crate) mod resolving;
 pub mod rewinding;
 pub(crate) mod rights;
 pub(crate) mod seeds;
+pub(crate) mod unbarring;

@@ -10,6 +10,7 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
+use crate::failover::settle_debt;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -38,7 +39,12 @@ pub(crate) async fn set(parts: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<
         Err(Refusal::new(Class::Refused, code, format!("{vm} {why}")).field("vm").remedy(remedy))
     };
     match places.as_slice() {
-        [(member, local)] => Ok(vec![set_at(node, member, local, on).await?]),
+        [(member, local)] => {
+            if !on {
+                settle_debt(node, id).await?;
+            }
+            Ok(vec![set_at(node, member, local, on).await?])
+        }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
             refused("vm_is_replica", "is a replica in this cluster", if_down(parts, id).await.unwrap_or_default())
         }
@@ -62,6 +68,8 @@ pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
     let running = reports.into_iter().filter(|report| report.state == VmState::Running);
     let running: Vec<_> =
         running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();
+    // A node that is about to be switched off may have no quorum.
+    join_all(running.iter().map(|local| settle_debt(node, local.vm.id))).await;
     join_all(running.iter().map(|local| set_at(node, me, local, false))).await.into_iter().collect()
 }
 

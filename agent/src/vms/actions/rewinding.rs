@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use landfall_api::shapes::point::PointStatus;
-use landfall_api::shapes::rewind::{PointChoice, PointCreate, TrailQuery, TrailStatus};
+use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -16,7 +16,7 @@ use landfall_store::State;
 use landfall_store::state::check_room_for_label;
 
 use super::points::{EXPORT_DEADLINE, resolve_any};
-use crate::decide::keep::dating::name_of;
+use crate::decide::keep::dating::{self, name_of};
 use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
@@ -36,6 +36,8 @@ pub(crate) async fn here(parts: &Parts, vm: VmId, asked: RewindRequest) -> Resul
         RewindRequest::Make(which) => parts.replicas.make_point(vm, which).await?,
         RewindRequest::Find(time) => RewindAnswer::Point(parts.replicas.tick_before(vm, time).await?, Vec::new()),
         RewindRequest::Label(label) => label_newest(parts, vm, label).await.map(|()| RewindAnswer::Done)?,
+        RewindRequest::SameDisks(_, root) => parts.replicas.same_disks(vm, root).await?,
+        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, parts.replicas.holds(vm).await?),
         RewindRequest::Plan(disks) => RewindAnswer::Notes(parts.failover.plan_restore(vm, &disks).await?),
         RewindRequest::Create(text, seconds) => {
             let (state, taken) = (parts.node.state(), parts.senders.point_now(vm, true).await?);
@@ -47,18 +49,38 @@ pub(crate) async fn here(parts: &Parts, vm: VmId, asked: RewindRequest) -> Resul
     })
 }
 
-/// Answers the site `from`, which may only read and label the points of a VM that it sends.
+/// Answers the site `from`, which may only read, label and describe the points of a VM that it sends.
 pub(crate) async fn for_primary(
     parts: &Parts,
     from: &Fqdn,
     vm: VmId,
     asked: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
-    let holder = assignment::replica_to_read(&parts.node.state(), from, vm)?.holder;
+    let state = parts.node.state();
+    let holder = assignment::replica_to_read(&state, from, vm)?.holder;
     match asked {
-        RewindRequest::List(_) | RewindRequest::Make(_) | RewindRequest::Label(_) => {
-            ask(parts, holder, vm, asked).await
+        RewindRequest::Make(Which::Before(time)) => {
+            let answer = ask(parts, holder, vm, asked).await?;
+            if let RewindAnswer::Point(point, _) = &answer {
+                dating::refuse_during_stay(&state, vm, time, point)?;
+            }
+            Ok(answer)
         }
+        RewindRequest::Disks(_, point, seen) => {
+            if state.are_new_disks(vm, point, &seen) {
+                parts
+                    .node
+                    .proposer
+                    .commit(Command::Site(Form, Box::new(SiteChange::Disks(Form, vm, point, seen))))
+                    .await?;
+            }
+            Ok(RewindAnswer::Done)
+        }
+        RewindRequest::List(_)
+        | RewindRequest::Make(_)
+        | RewindRequest::Label(_)
+        | RewindRequest::SameDisks(..)
+        | RewindRequest::Holds(_) => ask(parts, holder, vm, asked).await,
         _ => Err(Refusal::new(Class::Refused, "not_allowed", "only members of the cluster may send this request")),
     }
 }
@@ -103,9 +125,7 @@ pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a 
     record.primary.ok_or_else(|| match record.replica {
         Some(replica) if record.is_failed_over() => {
             let message = format!("{} is failed over to this site, and has no replica", replica.vm.name);
-            Refusal::new(Class::Refused, "failed_over", message).remedy(format!(
-                "`landfall failover unplanned {vm} --before TIME --force` starts it from an older point"
-            ))
+            Refusal::new(Class::Refused, "failed_over", message).remedy(format!("protect it first: `landfall site failback`; `landfall vm restore {vm} --before TIME` gives it an older point"))
         }
         Some(replica) => {
             Refusal::new(Class::Refused, "vm_is_replica", format!("{} is a replica in this cluster", replica.vm.name))
@@ -151,9 +171,37 @@ pub async fn trail(parts: &Parts, vm: &VmSelector, query: TrailQuery) -> Result<
 /// Makes a point at this site, which stays for some minutes.
 pub async fn make(parts: &Parts, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
     known_everywhere(&parts.node, "--before for one VM", HISTORY_SINCE)?;
-    let (which, vm) = (choice.which()?, resolve_any(parts, vm).await?);
+    let which = choice.which()?;
+    made_here(parts, resolve_any(parts, vm).await?, which).await.map(Into::into)
+}
+
+pub(crate) async fn made_here(parts: &Parts, vm: VmId, which: Which) -> Result<Point, Refusal> {
     let (member, _) = keeper(parts, vm).await?;
-    Ok(rewind::made(which, |asked| ask(parts, member, vm, asked)).await?.0.into())
+    Ok(rewind::made(which, |asked| ask(parts, member, vm, asked)).await?.0)
+}
+
+/// Why the points of a VM stay: those of this site, and those of the site that it is sent to.
+pub async fn holds(parts: &Parts, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
+    known_everywhere(&parts.node, "showing why points stay", Level(6))?;
+    let vm = resolve_any(parts, vm).await?;
+    let state = parts.node.state();
+    let listed = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
+        RewindAnswer::Holds(_, points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
+        _ => Err(mismatched("the holder")),
+    };
+    let mut all = Vec::new();
+    match keeper(parts, vm).await {
+        Ok((member, _)) => all.extend(listed(None, ask(parts, member, vm, RewindRequest::Holds(Form)).await?)?),
+        Err(_) if state.primaries.contains(&vm) => {}
+        Err(why) => return Err(why),
+    }
+    if let Some(primary) = state.primaries.get(&vm) {
+        all.extend(listed(
+            Some(primary.to.clone()),
+            rewind::ask(&parts.node, primary, RewindRequest::Holds(Form)).await?,
+        )?);
+    }
+    Ok(all)
 }
 
 /// Makes a point of the number `asked`, if that is a tick. What else is wrong with it, the caller finds and words.

@@ -4,6 +4,7 @@
 //!
 //! - A VM or a point holds a state that the VM has had, never a mixture of two.
 //! - A VM starts with all that it wrote. Only a command that says so sets it back, and no further than it announces.
+//! - A restore gives each disk only its own past, and by a time nothing that a failover has left behind.
 //! - A VM runs twice only after an unplanned failover, or on a host that could not know better.
 //! - Each write stays in a disk, a point or a branch, until that very branch is discarded.
 //! - A VM that Landfall has stopped is owed a start.
@@ -22,8 +23,14 @@ pub use starts::{Arrival, Permit, Start};
 
 /// The numbers of the writes on a disk. The first write of a history has the number 1.
 pub type Content = BTreeSet<usize>;
-/// The disks of a VM, by their targets.
+/// The disks of a VM, by their targets. A history in which targets change names each disk `SERIAL@TARGET`.
 pub type Disks = BTreeMap<String, Content>;
+
+/// What `disks` have on the disk `name`, by whatever target.
+fn content_of<'a>(disks: &'a Disks, name: &str) -> Option<&'a Content> {
+    let is_it = |other: &str| other.split('@').next() == name.split('@').next();
+    disks.iter().find(|(other, _)| is_it(other)).map(|(_, content)| content)
+}
 
 /// A host, and the site that it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +85,8 @@ struct Vm {
     arrived_at: Duration,
     left: Vec<Left>,
     permits: Vec<Permit>,
+    /// The writes that restores have taken back. Unlike those that a failover has left behind, they are the VM's own past.
+    taken_back: Content,
 }
 
 #[derive(Debug)]
@@ -111,15 +120,15 @@ impl Vm {
     /// as it is.
     fn moment_of(&self, disks: &Disks) -> Option<&Moment> {
         let has_had = |target: &String, content: &Content| {
-            self.moments.iter().any(|moment| moment.disks.get(target) == Some(content))
+            self.moments.iter().any(|moment| content_of(&moment.disks, target) == Some(content))
         };
         let fits = |moment: &&Moment| {
-            let fits_disk = |(target, content)| {
-                moment.disks.get(target).map_or_else(|| has_had(target, content), |own| own == content)
+            let fits_disk = |(target, content): (&String, &Content)| {
+                content_of(&moment.disks, target).map_or_else(|| has_had(target, content), |own| own == content)
             };
             disks.iter().all(fits_disk)
         };
-        let has_first_disk = self.moments[0].disks.keys().take(1).all(|first| disks.contains_key(first));
+        let has_first_disk = self.moments[0].disks.keys().take(1).all(|first| content_of(disks, first).is_some());
         self.moments.iter().rev().find(fits).filter(|_| has_first_disk)
     }
 }
@@ -134,6 +143,7 @@ impl Ledger {
             arrived_at: at,
             left: Vec::new(),
             permits: Vec::new(),
+            taken_back: Content::new(),
         });
         self.vms.len() - 1
     }
@@ -201,7 +211,8 @@ impl Ledger {
 
     /// When the first write was made that `wrote` has and `disks` lack. A disk that is missing as a whole does not count.
     fn first_missing(&self, wrote: &Disks, disks: &Disks) -> Option<Duration> {
-        let of_disk = |(target, content): (&String, &Content)| wrote.get(target)?.difference(content).next().copied();
+        let of_disk =
+            |(target, content): (&String, &Content)| content_of(wrote, target)?.difference(content).next().copied();
         disks.iter().filter_map(of_disk).min().map(|number| self.writes[number - 1].at)
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Disks, Ledger, Left, Place, Version, Vm, shown};
+use super::{Disks, Ledger, Left, Place, Version, Vm, content_of, shown};
 
 /// What a command allows that is otherwise a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +67,21 @@ impl Vm {
         self.left.extend(ended.map(|other| Left { site: other.site, head: other.head }));
         self.versions.push(version);
         self.arrived_at = at;
+    }
+
+    /// Judges what a restore has made of the disks that the VM `had`. A VM that is failed over gets all disks of its point.
+    fn judge_restore(&mut self, had: &Disks, start: &Start, is_by_time: bool) -> Result<(), String> {
+        if !start.may_be_failed_over && !had.keys().eq(start.disks.keys()) {
+            return Err(format!("a restore has overwritten another disk: {} had {}", self.name, shown(had)));
+        }
+        self.taken_back.extend(had.values().flatten());
+        let of_own_disks = start.disks.iter().filter(|(name, _)| content_of(had, name).is_some());
+        match of_own_disks.flat_map(|(_, content)| content).find(|write| !self.taken_back.contains(write)) {
+            Some(write) if is_by_time => {
+                Err(format!("{} is restored to an abandoned lineage: write {write}", self.name))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -167,7 +182,7 @@ impl Ledger {
         };
         let mut permits = vm.permits.iter().rev().filter_map(|permit| Some((*permit, time_of(permit)?))).peekable();
         let Some(moment) = vm.moment_of(disks).filter(|_| permits.peek().is_some()) else { return Ok(None) };
-        let of_point = disks.iter().filter(|(target, _)| moment.disks.contains_key(*target));
+        let of_point = disks.iter().filter(|(target, _)| content_of(&moment.disks, target).is_some());
         let newest = of_point.filter_map(|(_, content)| content.last()).max().map(|last| self.writes[last - 1].at);
         let is_in_time = |before: Duration| newest.is_none_or(|newest| newest <= before + self.tolerance);
         let Some((by, _)) = permits.find(|(_, before)| before.is_none_or(is_in_time)) else {
@@ -181,9 +196,10 @@ impl Ledger {
             return Err(format!("{} runs twice: it starts from a point while it runs at the same site", vm.name));
         }
         let mut replaced = None;
-        if matches!(by, Permit::Restore { .. }) {
+        if let Permit::Restore { before } = by {
             let ended = vm.versions.pop_if(|version| version.runs_on.is_none());
             replaced = ended.map(|version| vm.moments[version.head].disks.clone());
+            replaced.iter().try_for_each(|had| vm.judge_restore(had, start, before.is_some()))?;
         }
         let head = vm.add_moment(disks.clone(), *at);
         vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false }, *at);

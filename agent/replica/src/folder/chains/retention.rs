@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::model::PointName;
+use landfall_proto::model::{Hold, HoldReason, PointName};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -24,6 +24,9 @@ use crate::image::leaves::hashed_pages;
 impl ReplicaStore {
     /// De-lists what is too many, completes merges that were begun, and removes files that nothing refers to.
     pub(in crate::folder) fn retain(&mut self) -> Result<(), Refusal> {
+        if !self.overwritten.is_empty() {
+            return Ok(());
+        }
         if self.shared.has_trail() {
             self.reconcile_trail();
         }
@@ -46,6 +49,17 @@ impl ReplicaStore {
         self.fold()?;
         self.collect()?;
         self.record_stamps()
+    }
+
+    /// Why `point` stays listed.
+    pub fn holds(&self, point: &PointEntry) -> Vec<Hold> {
+        let mut holds = self.shared.holds(point.sequence);
+        if self.manifest.newest().is_some_and(|newest| newest.sequence == point.sequence) {
+            holds.insert(0, HoldReason::Newest.undated());
+        } else if point.stays && !self.shared.is_retained(point.sequence) {
+            holds.insert(0, HoldReason::RecoveryPoint.undated());
+        }
+        holds
     }
 
     /// Removes those of `points` that are listed, because a person has named them. Refused as a whole if one is needed.
@@ -72,6 +86,7 @@ impl ReplicaStore {
             let remedy = "repeat the command; if the storage is full, remove points of another VM first";
             return refused("a change set is being applied to these points".to_owned(), remedy);
         }
+        self.refuse_overwritten()?;
         self.check_untouched()?;
         self.change_points(|points| points.retain(|point| !is_named(point)))?;
         self.retain()
@@ -146,6 +161,7 @@ impl ReplicaStore {
     /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
     pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
+        wanted.extend(self.overwritten.iter().cloned());
         for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
             // A chain that cannot be followed says nothing about what it needs: nothing is removed then.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };

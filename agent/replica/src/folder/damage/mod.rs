@@ -1,5 +1,6 @@
 //! Finding damage in a replica's files, and repairing it from another copy.
 
+pub mod overwritten;
 pub mod proofs;
 pub mod repair;
 pub mod sweep;

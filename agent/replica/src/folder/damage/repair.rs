@@ -164,6 +164,7 @@ impl ReplicaStore {
     /// every listed point that shows it. Returns how many leaves were repaired; what is left stays damaged. Refused
     /// while anything reads the replica. Blocks.
     pub fn repair(&mut self, damage: &[Damage], source: &mut dyn LeafSource) -> Result<u64, Refusal> {
+        self.refuse_overwritten()?;
         // A commit that failed has ended for now, perhaps for the very damage.
         let written = self.applying.is_some() && self.fault().is_none();
         if self.shared.has_pins() || written {

@@ -182,12 +182,13 @@ impl ReplicaStore {
 
     /// What is known to be damaged of a point.
     pub fn damage_of(&self, point: &PointEntry) -> Vec<Damage> {
-        self.proofs.of(point).map_or_else(Vec::new, |proof| proof.damage.clone())
+        let overwritten = Some(self.overwritten_of(point)).filter(|damage| !damage.is_empty());
+        overwritten.or_else(|| Some(self.proofs.of(point)?.damage.clone())).unwrap_or_default()
     }
 
     /// Whether a point is known to be damaged.
     pub(in crate::folder) fn is_damaged(&self, point: &PointEntry) -> bool {
-        self.proofs.of(point).is_some_and(|proof| !proof.damage.is_empty())
+        !self.damage_of(point).is_empty()
     }
 
     /// The points whose files somebody else touched since they were read.
@@ -199,9 +200,9 @@ impl ReplicaStore {
     /// What is damaged, a line; `None` where nothing is known to be.
     pub fn damage(&self) -> Option<String> {
         let points = self.manifest.points.iter().filter_map(|point| {
-            let proof = self.proofs.of(point).filter(|proof| !proof.damage.is_empty())?;
-            let ranges: Vec<String> = proof.damage.iter().take(3).map(Damage::to_string).collect();
-            let more = proof.damage.len().saturating_sub(ranges.len());
+            let damage = Some(self.damage_of(point)).filter(|damage| !damage.is_empty())?;
+            let ranges: Vec<String> = damage.iter().take(3).map(Damage::to_string).collect();
+            let more = damage.len().saturating_sub(ranges.len());
             let more = if more > 0 { format!(" and {more} more ranges") } else { String::new() };
             Some(format!("point {} is damaged: {}{more}", point.sequence, ranges.join("; ")))
         });

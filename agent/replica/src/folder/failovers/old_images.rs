@@ -24,7 +24,7 @@ use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
 use crate::image::qemu::{self, Writable};
 use crate::image::unchanged::{Volumes, uncache};
-use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links};
+use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links, mounts};
 
 const RECORD: &str = "old-images";
 
@@ -41,6 +41,9 @@ pub struct OldImages {
     /// Whether the other site got all that the images held, so that the branch expires.
     #[serde(default)]
     pub was_sent: bool,
+    /// Where the file systems of the images were mounted.
+    #[serde(default)]
+    pub mount_points: Vec<PathBuf>,
     images: Vec<OldImage>,
     #[serde(skip)]
     file: PathBuf,
@@ -134,6 +137,7 @@ impl ReplicaStore {
             unverified: Some(PointName { sequence, root: point.root }),
             is_held: false,
             was_sent: point.root == sent,
+            mount_points: images.iter().filter_map(|image| mounts::mount_point_of(stored_in(&image.path))).collect(),
             images: images.iter().filter_map(old).collect(),
             file: self.layout().path(RECORD),
         };
@@ -148,7 +152,15 @@ impl ReplicaStore {
     /// The record of a VM that has no images here.
     pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
         let file = self.layout().path(RECORD);
-        OldImages { left_by, unverified: None, is_held: true, was_sent: true, images: Vec::new(), file }
+        OldImages {
+            left_by,
+            unverified: None,
+            is_held: true,
+            was_sent: true,
+            mount_points: Vec::new(),
+            images: Vec::new(),
+            file,
+        }
     }
 
     /// Keeps what the images hold as a branch. If the other site got all of it, the branch expires at `until`, which
@@ -241,6 +253,11 @@ impl OldImages {
     /// The points that the images hold.
     pub fn points(&self) -> impl Iterator<Item = u64> {
         self.images.iter().filter_map(|old| Some(old.holds?.0))
+    }
+
+    /// The number of the point whose disk the image of `target` holds.
+    pub fn point_of(&self, target: &DiskTarget) -> Option<u64> {
+        Some(self.images.iter().find(|old| old.image.target == *target)?.holds?.0)
     }
 
     /// Writes into the images what differs from the point. `progress` gets the percent, and may end it. A refusal for lack

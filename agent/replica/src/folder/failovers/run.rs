@@ -35,13 +35,14 @@ use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::store::{ReplicaStore, list};
 use crate::image::durable::{self, fault};
+use crate::image::links;
 
 /// What the name of a test's folder begins with, and that of a failover's. Only the former is ever a leftover.
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
 const NEEDS: &str = "needs";
 const OWN: &str = "own";
-pub(super) const IMAGES: &str = "images";
+pub(in crate::folder) const IMAGES: &str = "images";
 /// The files that Landfall keeps of a run beside its images.
 const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
 /// The end of the name of a run's folder that does not say yet what it needs.
@@ -58,7 +59,7 @@ pub(in crate::folder) struct Held {
     pub(in crate::folder) pin: Option<Pin>,
 }
 
-pub(super) fn run_name(id: PromotionId, test: bool) -> String {
+pub(in crate::folder) fn run_name(id: PromotionId, test: bool) -> String {
     format!("{}{id}", if test { TEST_PREFIX } else { RUN_PREFIX })
 }
 
@@ -89,6 +90,19 @@ pub fn has_failovers(folder: &Path) -> bool {
 /// Whether the VM of the failover `id` in the folder of a replica was ever started. That folder need not be open.
 pub fn was_started(folder: &Path, id: PromotionId) -> bool {
     folder.join(run_name(id, false)).join("started").exists()
+}
+
+/// The files of points into which `blockcommit` would write for the runs in the folder of a replica: the one right below
+/// each image, and the base. That folder need not be open.
+pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let runs = entries.filter(|entry| entry.file_name().to_str().and_then(run_of).is_some());
+    let images = runs.filter_map(|run| files_in(&run.path().join(IMAGES)).ok()).flatten();
+    // Only Landfall's overlays: a raw image may begin with anything that its guest has written.
+    let overlays = images.filter(|image| image.extension().is_some_and(|end| end == "qcow2"));
+    let chains = overlays.filter_map(|image| links::bases(&image).ok());
+    let ends = chains.flat_map(|bases| [bases.first().cloned(), bases.last().cloned()]).flatten();
+    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder)).collect()
 }
 
 /// Every file in `folder` and below it.
@@ -283,7 +297,8 @@ impl ReplicaStore {
         let stays = |point: &PointEntry| {
             point.sequence == sequence || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
         };
-        if self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some() {
+        let has_no_other = self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some();
+        if has_no_other || !self.overwritten.is_empty() {
             return Ok(());
         }
         if self.manifest.point(sequence).is_none() {

@@ -5,6 +5,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::{Content, Extent};
+use landfall_proto::model::SameDisk;
 
 use super::export::PinnedPoint;
 use super::read_back::sound_leaves;
@@ -51,11 +52,12 @@ impl<'a> Side<'a> {
 }
 
 /// Hands to `sink` what `disks` hold at `to` and not at `from`. What a disk has grown by since `to` is left out.
-pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[DiskTarget], sink: Sink<'_>) -> Result<(), Refusal> {
-    for (disk, target) in (0..=u16::MAX).zip(disks) {
-        let (old, new) = (Side::open(from, target)?, Side::open(to, target)?);
+pub fn changes(from: &PinnedPoint, to: &PinnedPoint, disks: &[SameDisk], sink: Sink<'_>) -> Result<(), Refusal> {
+    for (disk, same) in (0..=u16::MAX).zip(disks) {
+        let old = Side::open(from, &same.now)?;
+        let new = Side::open(to, &same.then)?;
         if new.entry.bytes > old.entry.bytes {
-            return Err(Refusal::invalid("disk", target.as_str(), "leave out a disk that was larger then"));
+            return Err(Refusal::invalid("disk", same.now.as_str(), "leave out a disk that was larger then"));
         }
         let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
         for first in (0..count).step_by(LEAVES_AT_ONCE as usize) {

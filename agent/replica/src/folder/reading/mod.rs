@@ -3,4 +3,5 @@
 pub mod changes;
 pub mod diff;
 pub mod export;
+pub mod overlap;
 pub(super) mod read_back;

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use landfall_proto::model::{Hold, HoldReason};
+
 use crate::folder::chains::chain_tests;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
@@ -115,8 +117,8 @@ fn a_disk_that_grows_between_two_points_is_folded_with_what_it_was() {
 struct Wanted(u64);
 
 impl Wants for Wanted {
-    fn wants(&self, sequence: u64) -> bool {
-        sequence == self.0
+    fn holds(&self, sequence: u64) -> Vec<Hold> {
+        Vec::from_iter((sequence == self.0).then_some(HoldReason::Chosen.undated()))
     }
 }
 
@@ -147,12 +149,8 @@ fn a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobod
 struct Retained(u64);
 
 impl Wants for Retained {
-    fn wants(&self, _sequence: u64) -> bool {
-        false
-    }
-
-    fn retains(&self, sequence: u64) -> bool {
-        sequence == self.0
+    fn holds(&self, sequence: u64) -> Vec<Hold> {
+        Vec::from_iter((sequence == self.0).then_some(HoldReason::Replaced.undated()))
     }
 }
 

@@ -25,6 +25,9 @@ impl ReplicaStore {
     pub(super) fn begin_rewrite(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
+            if !self.overwritten.is_empty() {
+                return Ok(());
+            }
             let Some(bases) = self.bases_to_rewrite(set, digest)? else { return Ok(()) };
             if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve(*disk, entry, digest)) {
                 tracing::debug!(vm = %self.manifest.vm, %refusal, "the change set gets an overlay");

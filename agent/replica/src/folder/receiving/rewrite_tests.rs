@@ -35,10 +35,6 @@ fn steps(store: &mut ReplicaStore) -> Vec<String> {
 struct OlderMembers;
 
 impl Wants for OlderMembers {
-    fn wants(&self, _sequence: u64) -> bool {
-        false
-    }
-
     fn level(&self) -> Level {
         Level(3)
     }

@@ -50,7 +50,14 @@ impl Holder {
         let (log, path) = (self.root.path().join("log"), self.root.path().join("image"));
         let targets: Vec<_> = self.primary.disks[..2].iter().map(|(target, _)| target.clone()).collect();
         let mut writer = ChangeSetWriter::create(&log, None)?;
-        changes(&from, &to, &targets, &mut |extent| extent.map_or(Ok(()), |extent| writer.append(&line(extent))))?;
+        let same = |target: &landfall_proto::id::DiskTarget| landfall_proto::model::SameDisk {
+            then: target.clone(),
+            now: target.clone(),
+            image: None,
+            overlap: None,
+        };
+        let disks = Vec::from_iter(targets.iter().map(same));
+        changes(&from, &to, &disks, &mut |extent| extent.map_or(Ok(()), |extent| writer.append(&line(extent))))?;
         writer.seal(None)?;
         for (at, target) in targets.into_iter().enumerate() {
             let (now, then) = (&from.entry().disks[at], &to.entry().disks[at]);

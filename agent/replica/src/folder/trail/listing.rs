@@ -10,6 +10,19 @@ use super::{Leg, Tick, Trail};
 /// The most gaps that are shown.
 const GAPS_MAX: usize = 100;
 
+/// Whether a clock that dated an arrival `at` was wrong, by the instant that the sender has claimed. Such a date must not
+/// make all later ones look out of order.
+pub fn is_far_ahead(at: UnixMillis, taken_at: UnixMillis) -> bool {
+    at.0.saturating_sub(taken_at.0) > 24 * 3_600_000
+}
+
+struct Dated {
+    tick: Tick,
+    /// Whether no tick with a lower number has a later date.
+    is_in_order: bool,
+    can_be_made: bool,
+}
+
 impl Leg {
     /// Each tick, with the newest of the `sound` points from which its logs lead to it; `None` behind a damaged one.
     pub(super) fn with_starts<'a>(&self, sound: &'a [Tip]) -> impl Iterator<Item = (Tick, Option<Tip>)> + use<'a> {
@@ -26,11 +39,30 @@ impl Leg {
 }
 
 impl Trail {
-    /// The newest tick that had arrived by `time`, and that can be made of the `sound` points.
-    pub fn before(&self, time: UnixMillis, sound: &[Tip]) -> Option<Tick> {
-        let is_it = |(tick, start): &(Tick, Option<Tip>)| tick.at <= time && start.is_some();
-        let mut legs = self.legs.iter().rev().filter(|leg| leg.first.at <= time);
-        legs.find_map(|leg| leg.with_starts(sound).filter(is_it).last()).map(|(tick, _)| tick)
+    /// The ticks in the order of their numbers, and what is known of each.
+    fn dated<'a>(&'a self, sound: &'a [Tip]) -> impl Iterator<Item = Dated> + 'a {
+        let mut latest = UnixMillis(0);
+        self.legs.iter().flat_map(|leg| leg.with_starts(sound)).map(move |(tick, start)| {
+            let is_in_order = tick.at >= latest;
+            if !is_far_ahead(tick.at, tick.taken_at) {
+                latest = latest.max(tick.at);
+            }
+            Dated { tick, is_in_order, can_be_made: start.is_some() }
+        })
+    }
+
+    /// The newest tick that had arrived by `time`, that can be made of the `sound` points, and whose number `counts`. One that
+    /// arrived while the clock was behind has no known time.
+    pub fn before(&self, time: UnixMillis, sound: &[Tip], counts: impl Fn(u64) -> bool) -> Option<Tick> {
+        let usable = self.dated(sound).filter(|one| one.is_in_order && one.can_be_made).map(|one| one.tick);
+        usable.filter(|tick| tick.at <= time && counts(tick.tip.sequence)).last()
+    }
+
+    /// Whether the clock has shown `time` a second time. Ticks come at most `pause_ms` apart.
+    pub fn has_shown_twice(&self, time: UnixMillis, pause_ms: u64) -> bool {
+        let is_just_before = |tick: Tick| (time.0.saturating_sub(pause_ms)..=time.0).contains(&tick.at.0);
+        let last_near = self.dated(&[]).filter(|one| is_just_before(one.tick)).last();
+        last_near.is_some_and(|one| !one.is_in_order)
     }
 
     /// What it holds. More than `pause_ms` without a tick are a gap.

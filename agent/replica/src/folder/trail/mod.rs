@@ -27,6 +27,7 @@ use landfall_proto::id::UnixMillis;
 
 pub use self::leg::Leg;
 pub(super) use self::leg::LogCursor;
+pub use self::listing::is_far_ahead;
 pub(super) use self::replay::TICK;
 pub use self::replay::{Replay, Replayed};
 pub use self::tick::Tick;

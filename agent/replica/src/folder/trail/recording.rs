@@ -19,6 +19,28 @@ const LEGS: u64 = 8;
 const LEGS_MAX: usize = 12;
 /// A clock that goes back by less stands still instead. By more, it begins a leg, so that the dates of each are in order.
 const CLOCK_SLACK_MS: u64 = 60_000;
+/// A pause ages the trail by at most this part of `rewind`: it may be a clock that has jumped ahead.
+const PAUSE_PART: u64 = 4;
+/// A longer pause begins a leg, if it is also longer than this.
+const LONG_PAUSE_MS: u64 = 3_600_000;
+
+/// How many of the oldest `legs` are older than `rewind_ms`, by the time that the later ones cover.
+fn expired(legs: &[Leg], rewind_ms: u64) -> usize {
+    let mut age: u64 = 0;
+    for (older, pair) in legs.windows(2).enumerate().rev() {
+        let pause = pair[1].first.at.0.saturating_sub(pair[0].last.at.0);
+        let counted = if is_long(pause, rewind_ms) { rewind_ms / PAUSE_PART } else { pause };
+        age = age.saturating_add(counted).saturating_add(pair[1].last.at.0.saturating_sub(pair[1].first.at.0));
+        if age >= rewind_ms {
+            return older + 1;
+        }
+    }
+    0
+}
+
+fn is_long(pause_ms: u64, rewind_ms: u64) -> bool {
+    pause_ms > LONG_PAUSE_MS.max(rewind_ms / PAUSE_PART)
+}
 
 impl ReplicaStore {
     /// The change set that makes `tip` began to arrive `at`.
@@ -70,8 +92,9 @@ impl ReplicaStore {
         }
         let mut legs = self.trail().legs;
         let goes_on = |leg: &&mut Leg| {
-            let follows = Some(leg.last.tip) == before && leg.last.at.0 <= tick.at.0.saturating_add(CLOCK_SLACK_MS);
-            follows || leg.last.tip == tick.tip
+            let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
+            let has_jumped = is_long(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
+            (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
         };
         let mut is_base = true;
         if let Some(leg) = legs.last_mut().filter(goes_on) {
@@ -85,9 +108,7 @@ impl ReplicaStore {
         if is_base && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
             legs.push(Leg::begin(self.folder(), tick)?);
         }
-        for expired in legs.extract_if(.., |leg| tick.at.0.saturating_sub(leg.last.at.0) >= rewind_ms) {
-            expired.remove()?;
-        }
+        legs.drain(..expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
         // The shortest: a primary that makes gap after gap then loses only the legs between them.
         let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
         let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));

@@ -18,10 +18,6 @@ use crate::image::durable::faults;
 struct Rewind(u64);
 
 impl Wants for Rewind {
-    fn wants(&self, _: u64) -> bool {
-        false
-    }
-
     fn rewind(&self) -> Option<Duration> {
         Some(Duration::from_secs(self.0))
     }
@@ -149,7 +145,7 @@ fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
     holder.cycles(2);
     assert_eq!((listed(&holder.store), holder.ticks()), (vec![1, 11], Vec::from_iter(1..=11)));
     assert_eq!(fs::read_dir(holder.store.trail().legs[0].path(leg::LOGS)).unwrap().count(), 6);
-    let before = |ms| holder.store.trail().before(UnixMillis(ms), &holder.store.sound_points());
+    let before = |ms| holder.store.trail().before(UnixMillis(ms), &holder.store.sound_points(), |_| true);
     assert_eq!([999, 3999, 4000].map(|ms| before(ms).map(|tick| tick.tip.sequence)), [None, Some(3), Some(4)]);
     let grouped = holder.figures(3).rows;
     assert_eq!(Vec::from_iter(grouped.iter().map(|row| (row.sequence, row.ticks))), [(4, 4), (8, 4), (11, 3)]);
@@ -164,6 +160,22 @@ fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
     holder.cycles(1);
     assert_eq!(listed(&holder.store), [1, 12]);
     assert!(!fs::read_dir(holder.store.folder()).unwrap().any(|file| format!("{file:?}").contains(TICK)));
+}
+
+#[test]
+fn ticks_of_a_clock_that_was_behind_have_no_time_and_one_that_was_far_ahead_removes_none() {
+    const HOUR: u64 = 3_600_000;
+    let mut holder = Holder::new(24 * 3600, 1);
+    for now in [HOUR, HOUR + 600_000, HOUR + 100_000, 9000 * HOUR, HOUR + 700_000] {
+        holder.now = now;
+        holder.cycles(2);
+    }
+    assert_eq!(holder.ticks(), Vec::from_iter(1..=10));
+    let trail = holder.store.trail();
+    let before = |ms| trail.before(UnixMillis(HOUR + ms), &holder.store.sound_points(), |_| true).unwrap().tip.sequence;
+    assert_eq!([300_000, 650_000, 800_000].map(before), [2, 4, 10]);
+    let is_twice = |ms| trail.has_shown_twice(UnixMillis(HOUR + ms), 3000);
+    assert_eq!([2000, 103_000, 300_000, 702_000].map(is_twice), [false, true, false, false]);
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! What the owner does next for a site run. All that it remembers is committed, so any owner continues it.
 //!
-//! This file starts VMs in boot order and takes a failover back. `moving` has what comes before that if both sites take part.
+//! This file starts VMs in boot order. `moving` has what comes before that if both sites take part.
 
 mod moving;
 pub mod moving_in;
 pub mod repeating;
 pub mod restoring;
+mod taking_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
+use crate::decide::failover::debt;
 use crate::decide::operations::causes::span;
 use crate::decide::vms::reason::CHECK_LOG;
 use crate::decide::vms::verb::runs_from_later;
@@ -188,19 +190,30 @@ impl Situation<'_> {
                 _ => Some(Order::Reverse(row.vm)),
             },
             // It is protected again while it boots: a silent guest is waited for long.
-            (_, Some(promotion)) if is_move => {
+            (_, Some(promotion)) if self.protects(row) => {
                 advance(row, row.progress.clone(), Some(FailoverStep::Reverse { id: promotion.id }))
             }
             (RunStep::Booting, _) => self.booting(row),
             (RunStep::Booted, _) => self.booted(row),
-            (RunStep::Finishing, _) if is_move => self.being_protected(row),
+            (RunStep::Finishing, _) if self.protects(row) => self.being_protected(row),
             (RunStep::Finishing, _) => Some(Order::Verify(row.vm)),
             _ => self.waiting(row),
         }
     }
 
+    /// Whether the run ends only once the other site has a point of the VM.
+    fn protects(&self, row: &RunVm) -> bool {
+        let was_sent = self.state.rewound_under(row.vm).is_some() || self.state.primaries.contains(&row.vm);
+        self.run.goal.has_two_halves() || (self.run.goal == Goal::Rewind && was_sent)
+    }
+
     fn has_passed(&self, since: UnixMillis, minutes: u64) -> bool {
         self.now.0.saturating_sub(since.0) >= minutes.saturating_mul(self.minute_ms)
+    }
+
+    /// Why `row` is given up, if its VM has been shutting down or off for too long.
+    fn overdue(&self, row: &RunVm) -> Option<Refusal> {
+        debt::overdue(self.state, row.vm, debt::Now { time: self.now, minute_ms: self.minute_ms })
     }
 
     fn at(&self, row: &RunVm, step: RunStep) -> Progress {
@@ -361,50 +374,8 @@ impl Situation<'_> {
             let is_next = all_are_ready && next.any(|other| other.vm == row.vm);
             return advance(row, self.at(row, RunStep::Finishing), None).filter(|_| is_next);
         }
-        let next = if self.run.goal.has_two_halves() { RunStep::Finishing } else { last_step(&row.progress) };
+        let next = if self.protects(row) { RunStep::Finishing } else { last_step(&row.progress) };
         advance(row, self.at(row, next), None)
-    }
-
-    fn taking_back(&self) -> Vec<Order> {
-        let promotion = |row: &RunVm| repeating::begun_by(self.state, self.run, row);
-        let is_going = |row: &RunVm| {
-            let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
-            row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
-        };
-        if !self.run.taking_part().any(is_going) {
-            return vec![Order::End];
-        }
-        let take_back = |row: &RunVm| {
-            let cancelled = Progress { fault: None, ..self.at(row, RunStep::Cancelled) };
-            let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
-            match promotion(row) {
-                _ if row.progress.step == RunStep::Cancelled => {
-                    let fault = Some(failure("still_stopping", "it has not stopped yet", see_status(row)));
-                    let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
-                    advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
-                }
-                // Its failover has yet to begin, and is taken back then.
-                _ if self.is_going_back(row) => {
-                    let fault = Some(failure("still_stopping", "it will start from the older point", see_status(row)));
-                    let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
-                    advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
-                }
-                Some(one) if one.state == PromotionState::Running => {
-                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)
-                }
-                Some(one) if !one.state.is_over() => {
-                    let fault = failure("completed", "its failover is final, so it runs on", see_status(row));
-                    advance(row, Progress { fault: Some(fault), ..cancelled }, None)
-                }
-                None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {
-                    let command = repeating::cancel_command(self.state, row.vm);
-                    let note = Some(format!("this run did not fail it over, so it runs on: {command} stops it"));
-                    advance(row, Progress { note, ..cancelled }, None)
-                }
-                _ => advance(row, cancelled, None),
-            }
-        };
-        self.run.taking_part().filter(|row| is_going(row)).filter_map(take_back).collect()
     }
 }
 

@@ -101,6 +101,9 @@ impl Situation<'_> {
         {
             return self.fail(row, ended_otherwise(row));
         }
+        if let Some(overdue) = self.overdue(row) {
+            return self.fail(row, overdue);
+        }
         let minutes = if step >= RunStep::Stopping { FAULT_MINUTES } else { FOR_EVER };
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), minutes) };
         match step {

@@ -16,6 +16,9 @@ impl Situation<'_> {
             Some(PromotionState::Reversing) => return stays(None),
             _ => return self.fail(row, ended_otherwise(row)),
         }
+        if let Some(overdue) = self.overdue(row) {
+            return stays(Some(from_replica(&overdue)));
+        }
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
         match (row.progress.step, &signs.fault, &row.progress.obstacle) {
             (RunStep::Waiting, ..) => advance(row, self.at(row, RunStep::Writing), None),

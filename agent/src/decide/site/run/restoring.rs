@@ -67,6 +67,9 @@ impl Situation<'_> {
             let remedy = format!("`landfall vm show {}` names the next step", row.vm);
             return self.fail(row, failure("taken_back", "it has left its node, or was failed over", remedy));
         }
+        if let Some(overdue) = self.overdue(row) {
+            return self.fail(row, overdue);
+        }
         let fault = signs.map_or(Some(node_silent(row)), |signs| signs.fault.clone());
         match (step, fault) {
             (RestoreStep::Booting, _) => self.booting(row),

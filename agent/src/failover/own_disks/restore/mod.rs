@@ -10,6 +10,7 @@
 
 mod fetching;
 mod images;
+mod planning;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
@@ -75,7 +76,8 @@ impl Failover {
                 self.plan_restore(vm, &disks).await?;
                 // The VM is stopped only once the other site has shown that it takes a point.
                 drop(self.while_wanted(restore, self.senders.point_now(vm, false)).await?);
-                let stays_off = self.own_report(vm).await?.state != VmState::Running;
+                let is_owed = self.node.state().site.debts.contains(&vm);
+                let stays_off = self.own_report(vm).await?.state != VmState::Running && !is_owed;
                 Progress { stays_off, ..at(RestoreStep::Stopping) }
             }
             RestoreStep::Stopping => self.keep_present(restore).await.map(|()| at(RestoreStep::Fetching))?,
@@ -84,15 +86,19 @@ impl Failover {
                 self.fetch(restore, &prepared).await?;
                 self.check_images(restore, &prepared).await?;
                 let undo = format!("`landfall vm restore {vm} --point {}` undoes this", prepared.from.sequence);
-                Progress { note: Some(undo), ..at(RestoreStep::Writing) }
+                let note = [prepared.left_alone, vec![undo]].concat().join("; ");
+                Progress { note: Some(note), ..at(RestoreStep::Writing) }
             }
-            RestoreStep::Writing => self.write_images(restore).await.map(|()| at(RestoreStep::Starting))?,
+            RestoreStep::Writing => {
+                self.write_images(vm, self.prepared(restore).await?).await?;
+                at(RestoreStep::Starting)
+            }
             RestoreStep::Starting => {
                 self.reconcile_lock(vm).await?;
                 if before.stays_off {
                     at(RestoreStep::Sending)
                 } else {
-                    self.node.vms.power(vm, true).await?;
+                    self.start_again(vm).await?;
                     let booting = at(RestoreStep::Booting);
                     Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
                 }
@@ -131,8 +137,7 @@ impl Failover {
         if Some(name_of(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
             return Ok((point, disks));
         }
-        let message = format!("point {number} has a different content from the point that was chosen");
-        Err(Refusal::new(Class::Refused, "other_content", message).field("point"))
+        Err(crate::decide::site::way_back::other_content(number))
     }
 
     /// A point of the stopped VM that nothing can have been written after.
@@ -162,15 +167,20 @@ impl Failover {
             self.fault(vm, None);
         }
         let (report, taken) = self.last_point(restore).await?;
-        let disks = images::differing(&restore.primary, &report, &taken.content, &wanted)?;
+        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
+        let matching = self.while_wanted(restore, matching).await?;
+        let plan = self.plan_matched(&matching).await?;
         let text = format!("before the restore to point {} (run {})", target.sequence, restore.number);
         self.senders
             .label(&restore.primary, &taken, (text, true), Label::DAYS * self.node.config.testing.day_ms())
             .await?;
-        self.save_prepared(
-            vm,
-            Prepared { token: restore.token, from: name_of(&taken.point), to: name_of(&target), disks },
-        )
-        .await
+        let prepared = Prepared {
+            token: restore.token,
+            from: name_of(&taken.point),
+            to: name_of(&target),
+            disks: matching.restored(&plan),
+            left_alone: plan.left_alone(),
+        };
+        self.save_prepared(vm, prepared).await
     }
 }

@@ -8,9 +8,10 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::{Prepared, choose, judge, no_point};
-use crate::decide::vms::verb::{self, HISTORY_SINCE};
+use super::{Prepared, blank, choose, judge, no_point, sound};
+use crate::decide::vms::verb::{self, Choice, HISTORY_SINCE};
 use crate::node::levels::known_everywhere;
+use crate::vms::actions::rewinding;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
@@ -40,7 +41,7 @@ pub(super) async fn prepare(
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| no_point(&points, request.point))?;
     let (vm_name, number) = (&replica.vm.name, point.sequence);
-    choose(parts, &points, point, prepared);
+    choose(parts, &replica, &points, point, prepared).await;
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.steps = match request.action {
         FailoverAction::Test => vec![format!("start point {number} as '{vm_name} - Test', without a network")],
@@ -86,4 +87,20 @@ pub(super) fn step(
         _ => None,
     };
     Ok((step, instead))
+}
+
+/// What starts `vm`, which is at this site, again from its point `number`. With `proves`, that point is read back first.
+pub(crate) async fn rewind(parts: &Parts, vm: VmId, number: u64, proves: bool) -> Result<Rewind, Refusal> {
+    let state = parts.node.state();
+    let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
+    let mut prepared = blank(parts, &state, vm, &request);
+    Box::pin(rewinding::make_if_tick(parts, vm, Some(number))).await?;
+    prepare(parts, &state, vm, &request, &mut prepared).await?;
+    if let Some((point, member)) = prepared.chosen.as_ref().zip(prepared.to_prove).filter(|_| proves) {
+        sound::prove(parts, vm, member, point, &request).await?;
+    }
+    let Choice { fresh: id, point, loss, .. } = prepared.choice;
+    let (point, Replica { holder: node, storage, trust_group, .. }) =
+        point.zip(prepared.older).ok_or_else(|| verb::no_replica(vm))?;
+    Ok(Rewind { id, point, loss, node, storage, trust_group })
 }

@@ -221,6 +221,7 @@ impl Instants {
         // Before the instant: a guest that changes it meanwhile is rare, and has the newer one with the next point.
         let machine = host.write_machine(vm, seen.description.clone()).await?;
         let running = seen.domain.run.map(|_| seen.domain.clone());
+        let originals: Vec<_> = found.iter().map(|found| found.image.clone()).collect();
         let (held, mut instant, least) =
             if seen.domain.run.is_some() && (asked.is_none() || !is_off(&seen, &found).await) {
                 let Some(asked) = asked else {
@@ -238,11 +239,10 @@ impl Instants {
                 let at_rest =
                     seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
                 let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
-                let images = found.iter().map(|found| found.image.clone()).collect();
                 let has_migrated = seen.state.ends_with("(migrated)");
                 let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
                 let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
-                let instant = Instant::viewed(frozen(images, FreezeMethod::Off, consistency), views);
+                let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
                 (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
             };
         // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
@@ -254,7 +254,7 @@ impl Instants {
         }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        Ok((held, instant, least))
+        Ok((held, Instant { originals, ..instant }, least))
     }
 
     /// Begins the job of a running VM, with its guest frozen meanwhile if that is asked for.

@@ -1,0 +1,150 @@
+//! Files of points that a VM has taken for its own disk, as by `blockcommit`. Everything blocks.
+//!
+//! The points that show such a file are lost. The file is the VM's only copy, so while a mark in the folder names it, no
+//! file of the replica is merged, renamed, repaired or removed.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::PromotionId;
+use landfall_proto::{Class, Refusal};
+
+use super::proofs::Damage;
+use crate::evidence::{Uses, refuse_used};
+use crate::folder::chains::chain;
+use crate::folder::failovers::run::{IMAGES, run_name};
+use crate::folder::manifest::PointEntry;
+use crate::folder::store::ReplicaStore;
+use crate::image::durable::{self, fault};
+use crate::image::links;
+
+const MARK: &str = "written-by-vm";
+
+/// The files in the `folder` of a replica that a VM has written.
+pub fn marked_in(folder: &Path) -> BTreeSet<String> {
+    std::fs::read_to_string(folder.join(MARK)).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+impl ReplicaStore {
+    /// Records that a VM has the file `name` of this replica as its image.
+    pub fn mark_overwritten(&mut self, name: &str) -> Result<(), Refusal> {
+        if self.overwritten.insert(name.to_owned()) || !marked_in(self.folder()).contains(name) {
+            let names: Vec<&str> = self.overwritten.iter().map(String::as_str).collect();
+            durable::replace(&self.layout().path(MARK), names.join("\n").as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Gives that file a second name among the images of the failover `id`, so that it stays with them as a branch.
+    pub fn link_into_run(&self, id: PromotionId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
+        let file = self.layout().path(name);
+        let images = self.layout().path(&run_name(id, false)).join(IMAGES);
+        let image = images.join(format!("{target}.qcow2"));
+        // The name of a backing file holds only beside it, so only a base can stand for the whole disk.
+        let link = if links::bases(&file)?.is_empty() { image } else { images.join(name) };
+        if !images.exists() || links::identity(&link) == links::identity(&file) {
+            return Ok(());
+        }
+        if link.exists() {
+            durable::rename(&link, &link.with_extension("committed"))?;
+        }
+        std::fs::hard_link(&file, &link).map_err(|error| fault("link", &link, &error))?;
+        durable::sync_folder(&images)
+    }
+
+    /// Makes the marked files the replica's own again, once no VM `uses` them. They are copied: a branch may have them too.
+    pub fn reclaim(&mut self, uses: &Uses) -> Result<(), Refusal> {
+        let files: Vec<_> = self.overwritten.iter().map(|name| self.layout().path(name)).collect();
+        files.iter().try_for_each(|file| refuse_used(file, uses, |_| true))?;
+        for file in files.iter().filter(|file| file.exists()) {
+            let copy = durable::temporary(file);
+            let copied = std::fs::copy(file, &copy).and_then(|_| std::fs::File::open(&copy)?.sync_all());
+            copied.map_err(|error| fault("copy", file, &error)).inspect_err(|_| _ = durable::remove(&copy))?;
+            durable::set_read_only(&copy, true)?;
+            durable::rename(&copy, file)?;
+        }
+        for point in self.manifest.points.clone() {
+            let damage = self.damage_of(&point);
+            let proof = self.proofs.of_mut(&point);
+            proof.suspect |= !damage.is_empty();
+            proof.damage = damage;
+        }
+        self.proofs.save(&self.shared.layout)?;
+        durable::sync_folder(self.folder())?;
+        durable::remove(&self.layout().path(MARK))?;
+        self.overwritten.clear();
+        self.check_untouched()
+    }
+
+    /// The disks of `point` that show a marked file.
+    pub(in crate::folder) fn overwritten_of(&self, point: &PointEntry) -> Vec<Damage> {
+        let shows_one = |file: &str| {
+            chain::chain(self.layout(), file)
+                .is_ok_and(|names| names.iter().any(|name| self.overwritten.contains(name)))
+        };
+        let lost = point.disks.iter().filter(|disk| !self.overwritten.is_empty() && shows_one(&disk.file));
+        lost.map(|disk| Damage { disk: disk.target.clone(), start: 0, end: disk.bytes }).collect()
+    }
+
+    /// The numbers of the points that are lost so.
+    pub fn overwritten_points(&self) -> Vec<u64> {
+        let lost = self.manifest.points.iter().filter(|point| !self.overwritten_of(point).is_empty());
+        lost.map(|point| point.sequence).collect()
+    }
+
+    /// Refuses what would change files of points.
+    pub(in crate::folder) fn refuse_overwritten(&self) -> Result<(), Refusal> {
+        let Some(name) = self.overwritten.first() else { return Ok(()) };
+        let message = format!("a VM has {name} of the replica as its image");
+        Err(Refusal::new(Class::Refused, "point_in_use", message).remedy("`landfall doctor` names the next step"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use landfall_proto::id::VmId;
+    use landfall_proto::model::PointName;
+
+    use super::*;
+    use crate::evidence::{FileUse, User};
+    use crate::folder::test_primary::{Primary, VM};
+
+    #[test]
+    fn a_base_that_a_vm_writes_is_left_alone_until_the_vm_is_gone_and_stays_with_its_run() {
+        let root = tempfile::tempdir().unwrap();
+        let (path, id) = (root.path().join("r"), PromotionId(1));
+        let mut primary = Primary::new(&root.path().join("scratch"), &[300_001], 4);
+        let mut store = ReplicaStore::open(&path, VM).unwrap();
+        store.set_recovery_points(3).unwrap();
+        for _ in 0..3 {
+            primary.write();
+            primary.replicate(&mut store).unwrap();
+        }
+        let (oldest, newest) =
+            (store.manifest().points[0].disks[0].clone(), store.manifest().newest().unwrap().clone());
+        let run = store.begin_run(id, PointName { sequence: newest.sequence, root: newest.root }, false).unwrap();
+        run.make(&|_| false, &mut |_| Ok(())).unwrap();
+        let base = path.join(&oldest.file);
+        store.mark_overwritten(&oldest.file).unwrap();
+        store.link_into_run(id, &oldest.target, &oldest.file).unwrap();
+        let image = run.image(&oldest.target, false);
+        drop((run, store));
+
+        let mut store = ReplicaStore::open(&path, VM).unwrap();
+        let before = std::fs::read(&base).unwrap();
+        store.retain_only(newest.sequence).unwrap();
+        store.set_recovery_points(0).unwrap();
+        assert_eq!(store.overwritten_points(), [1, 2, 3]);
+        assert!(store.damage().is_some() && std::fs::read(&base).unwrap() == before);
+        let user = User::Vm(VmId(uuid::Uuid::nil()), "db".to_owned());
+        assert!(store.reclaim(&Ok(vec![FileUse::named(base.clone(), &user)])).is_err());
+
+        store.reclaim(&Ok(Vec::new())).unwrap();
+        durable::set_read_only(&base, false).unwrap();
+        std::fs::File::options().write(true).open(&base).unwrap().write_all_at(b"merged", 70_000).unwrap();
+        assert!(std::fs::read(&image).unwrap() == before && marked_in(&path).is_empty());
+    }
+}

@@ -1,0 +1,60 @@
+//! How much two disks of points have in common, by the hashes of their leaves alone. Everything blocks.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::Overlap;
+
+use super::export::PinnedPoint;
+use crate::image::HashIndex;
+use crate::image::index::UNKNOWN;
+use crate::image::tree::{self, Hash, LEAF_BYTES};
+
+/// The leaves whose hashes are compared at a time: 256 MiB of a disk.
+const LEAVES_AT_ONCE: u64 = 4096;
+
+/// One disk of a point.
+#[derive(Clone, Copy, Debug)]
+pub struct PointsDisk<'a> {
+    /// The point.
+    pub point: &'a PinnedPoint,
+    /// The disk's name in it.
+    pub target: &'a DiskTarget,
+}
+
+impl PointsDisk<'_> {
+    fn leaves(&self) -> Result<HashIndex, Refusal> {
+        let entry =
+            self.point.entry().disk(self.target).ok_or_else(|| Refusal::not_found("disk", self.target.as_str()))?;
+        let lost = || self.point.damaged(entry, 0..entry.bytes, "its leaf hashes are lost");
+        HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(lost)
+    }
+
+    /// How this content compares with the one that it is to replace.
+    pub fn overlap(&self, replaced: PointsDisk<'_>) -> Result<Overlap, Refusal> {
+        let new = self.leaves()?;
+        let old = replaced.leaves()?;
+        let mut overlap = Overlap::default();
+        for first in (0..new.count()).step_by(LEAVES_AT_ONCE as usize) {
+            let before = data_hashes(&old, first)?;
+            for (at, after) in data_hashes(&new, first)?.into_iter().enumerate() {
+                let bytes = tree::node_length(new.disk_bytes(), LEAF_BYTES, first + at as u64);
+                let before = before.get(at).copied().flatten();
+                if before != after {
+                    overlap.differing_bytes += bytes;
+                    overlap.new_bytes += if before.is_none() { bytes } else { 0 };
+                } else if after.is_some() {
+                    overlap.kept_bytes += bytes;
+                }
+            }
+        }
+        Ok(overlap)
+    }
+}
+
+/// The hashes of some leaves from `first` on; `None` for a leaf of zeroes.
+fn data_hashes(leaves: &HashIndex, first: u64) -> Result<Vec<Option<Hash>>, Refusal> {
+    // In a sparse file, the hash of zeroes would cost as much as reading them.
+    let is_zero = |leaf, hash| if leaves.is_thin() { hash == UNKNOWN } else { leaves.agrees(leaf, hash, None) };
+    let stored = (first..).zip(leaves.stored(first, LEAVES_AT_ONCE)?);
+    Ok(stored.map(|(leaf, hash)| (!is_zero(leaf, hash)).then_some(hash)).collect())
+}

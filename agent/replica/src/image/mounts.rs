@@ -1,0 +1,51 @@
+//! Whether a folder lies on the file system that is meant to be there. Everything blocks.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+fn is_mount_point(folder: &Path) -> bool {
+    let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
+    device(folder).is_some_and(|own| folder.parent().is_none_or(|parent| device(parent) != Some(own)))
+}
+
+/// The folder at which the file system of `path` is mounted now.
+pub fn mount_point_of(path: &Path) -> Option<PathBuf> {
+    path.canonicalize().ok()?.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned)
+}
+
+/// The mount points that the text of an fstab names.
+pub fn in_fstab(text: &str) -> Vec<PathBuf> {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| point.starts_with('/'));
+    points.map(|point| point.replace("\\040", " ").replace("\\011", "\t").into()).collect()
+}
+
+/// Whether `folder` is empty, and lies at or below one of `mount_points` at which nothing is mounted. A file made there
+/// would be hidden by the next mount.
+pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
+    let Ok(folder) = folder.canonicalize() else { return false };
+    let is_empty = std::fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_none());
+    is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_folder_awaits_the_file_system_that_is_known_to_belong_there() {
+        let root = tempfile::tempdir().unwrap();
+        let point = root.path().canonicalize().unwrap().join("my images");
+        let below = point.join("vms");
+        std::fs::create_dir_all(&below).unwrap();
+        let line = format!("nas:/vms\t{} nfs noauto 0 0", point.display().to_string().replace(' ', "\\040"));
+        let known =
+            in_fstab(&format!("# /dev/sdb /old ext4\r\n/dev/sda2 none swap sw\r\n/dev/sda1 / ext4\r\n{line}\r\n"));
+        assert_eq!(known, [PathBuf::from("/"), point]);
+        assert!(awaits_mount(&below, &known));
+        assert!(!awaits_mount(&below, &known[..1]), "the root is mounted");
+        std::fs::write(below.join("db.qcow2"), "").unwrap();
+        assert!(!awaits_mount(&below, &known), "somebody uses it as it is");
+        assert_eq!(mount_point_of("/proc/self/status".as_ref()), Some("/proc".into()));
+    }
+}

@@ -1,0 +1,111 @@
+//! Which disks of an older point a newer one still has.
+//!
+//! Points of version 0.3.0 record no identity. Their disks are matched by name, unless something contradicts that.
+
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{DiskSpec, KnownDisk, Overlap, SameDisk};
+use landfall_store::state::SiteState;
+use landfall_vm::launching::is_disk_of_guest;
+
+/// A listed point.
+#[derive(Clone, Debug)]
+pub struct Listed {
+    /// Its number.
+    pub sequence: u64,
+    /// Its disks.
+    pub disks: Vec<DiskSpec>,
+}
+
+impl Listed {
+    fn size_of(&self, target: &DiskTarget) -> Option<u64> {
+        self.disks.iter().find(|disk| disk.target == *target).map(|disk| disk.bytes)
+    }
+}
+
+/// What is known of the disks of one VM.
+#[derive(Clone, Copy, Debug)]
+pub struct History<'a> {
+    /// What its site has committed.
+    pub site: &'a SiteState,
+    /// The VM.
+    pub vm: VmId,
+    /// Its listed points, oldest first.
+    pub points: &'a [Listed],
+}
+
+/// Compares the disks of two points that have these names, if that can be done in time.
+pub type Compare<'a> = &'a dyn Fn(&DiskTarget, &DiskTarget) -> Option<Overlap>;
+
+impl History<'_> {
+    /// The disks of the guest that `then` has, and `now` too.
+    pub fn same_disks(&self, then: &Listed, now: &Listed, compare: Compare<'_>) -> Vec<SameDisk> {
+        let same = |old: &DiskTarget| {
+            let new = &now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target))?.target;
+            let overlap = compare(old, new);
+            let is_recorded = self.recorded(then, old).is_some();
+            // Ransomware leaves nothing of a disk either, but it does not change its size.
+            let looks_other =
+                then.size_of(old) != now.size_of(new) && overlap.is_some_and(|overlap| !overlap.keeps_data());
+            let image = self.recorded(now, new).and_then(|disk| disk.image);
+            (is_recorded || !looks_other).then(|| SameDisk { then: old.clone(), now: new.clone(), image, overlap })
+        };
+        then.disks
+            .iter()
+            .map(|disk| &disk.target)
+            .filter(|old| is_disk_of_guest(old.as_str()))
+            .filter_map(same)
+            .collect()
+    }
+
+    fn recorded(&self, point: &Listed, target: &DiskTarget) -> Option<&KnownDisk> {
+        self.site.disks_at(self.vm, point.sequence)?.disks.iter().find(|disk| disk.target == *target)
+    }
+
+    fn may_be_same(&self, then: &Listed, old: &DiskTarget, now: &Listed, new: &DiskTarget) -> bool {
+        let has_name_until = |end: u64| {
+            let mut between = self.points.iter().filter(|point| (then.sequence..=end).contains(&point.sequence));
+            between.all(|point| point.size_of(old).is_some())
+        };
+        let is_forgotten = self.site.disks_at(self.vm, then.sequence).is_some_and(|row| row.disks.is_empty());
+        match (self.recorded(then, old), self.recorded(now, new)) {
+            (Some(old), Some(new)) => old.id == new.id,
+            (None, None) => old == new && !is_forgotten && has_name_until(now.sequence),
+            (None, Some(new)) => self.site.disk_rows(self.vm).next().is_some_and(|row| {
+                let is_first_of_name = row.disks.iter().any(|first| first.target == *old && first.id == new.id);
+                then.sequence < row.first && is_first_of_name && has_name_until(row.first)
+            }),
+            (Some(_), None) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn point(sequence: u64, disks: &[(&str, u64)]) -> Listed {
+        let disks = disks.iter().map(|(target, bytes)| DiskSpec { target: target.parse().unwrap(), bytes: *bytes });
+        Listed { sequence, disks: disks.collect() }
+    }
+
+    fn same_by_name(points: &[Listed], kept_bytes: u64) -> Vec<String> {
+        let history = History { site: &SiteState::default(), vm: VmId(uuid::Uuid::nil()), points };
+        let compare = |_: &DiskTarget, _: &DiskTarget| Some(Overlap { kept_bytes, differing_bytes: 160, new_bytes: 0 });
+        let same = history.same_disks(&points[0], points.last().unwrap(), &compare);
+        same.iter().map(|disk| disk.now.to_string()).collect()
+    }
+
+    #[test]
+    fn points_without_identities_match_by_name_unless_one_between_them_lacks_it() {
+        let both = [("vda", 9), ("vdb", 9)];
+        assert_eq!(same_by_name(&[point(1, &both), point(3, &both)], 0), ["vda", "vdb"]);
+        assert_eq!(same_by_name(&[point(1, &both), point(2, &both[..1]), point(3, &both)], 0), ["vda"]);
+    }
+
+    #[test]
+    fn nor_does_a_name_match_that_has_another_size_and_other_data() {
+        let points = [point(1, &[("vda", 9)]), point(2, &[("vda", 20)])];
+        assert_eq!(same_by_name(&points, 10), ["vda"]);
+        assert_eq!(same_by_name(&points, 9), [""; 0]);
+    }
+}

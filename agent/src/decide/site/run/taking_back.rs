@@ -1,0 +1,49 @@
+//! A run that is cancelled stops the VMs that it has failed over, in reverse boot order.
+
+use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm};
+
+use super::{ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, repeating, see_status};
+
+impl Situation<'_> {
+    pub(super) fn taking_back(&self) -> Vec<Order> {
+        let promotion = |row: &RunVm| repeating::begun_by(self.state, self.run, row);
+        let is_going = |row: &RunVm| {
+            let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
+            row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
+        };
+        if !self.run.taking_part().any(is_going) {
+            return vec![Order::End];
+        }
+        let take_back = |row: &RunVm| {
+            let cancelled = Progress { fault: None, ..self.at(row, RunStep::Cancelled) };
+            let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
+            match promotion(row) {
+                _ if row.progress.step == RunStep::Cancelled => {
+                    let fault = Some(failure("still_stopping", "it has not stopped yet", see_status(row)));
+                    let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
+                    advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
+                }
+                // Its failover has yet to begin, and is taken back then.
+                _ if self.is_going_back(row) => {
+                    let fault = Some(failure("still_stopping", "it will start from the older point", see_status(row)));
+                    let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
+                    advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
+                }
+                Some(one) if one.state == PromotionState::Running => {
+                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)
+                }
+                Some(one) if !one.state.is_over() => {
+                    let fault = failure("completed", "its failover is final, so it runs on", see_status(row));
+                    advance(row, Progress { fault: Some(fault), ..cancelled }, None)
+                }
+                None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {
+                    let command = repeating::cancel_command(self.state, row.vm);
+                    let note = Some(format!("this run did not fail it over, so it runs on: {command} stops it"));
+                    advance(row, Progress { note, ..cancelled }, None)
+                }
+                _ => advance(row, cancelled, None),
+            }
+        };
+        self.run.taking_part().filter(|row| is_going(row)).filter_map(take_back).collect()
+    }
+}

@@ -1,0 +1,142 @@
+//! A VM that a move, a failback or a restore has stopped is owed a start. Its host commits that first, and pays it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, SiteChange};
+use landfall_store::State;
+use landfall_store::state::Debt;
+use landfall_vm::instant::Note;
+use landfall_vm::service::{VmReport, VmRole, VmState};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::decide::failover::debt::{self, Now, Payment, Seen};
+use crate::failover::Failover;
+use crate::node::{Node, sightings};
+
+/// The pause after a start that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// What this agent remembers of each VM that is owed a start.
+pub(in crate::failover) type AskedToStop = Arc<Mutex<BTreeMap<VmId, Asked>>>;
+
+pub(in crate::failover) struct Asked {
+    /// [`VmReport::run`] while its guest was asked.
+    run: u64,
+    /// When its start was last tried, and why that has failed.
+    failure: Option<(Instant, Refusal)>,
+}
+
+pub(crate) fn now(node: &Node) -> Now {
+    Now { time: node.outside.clock.wall(), minute_ms: node.config.testing.minute_ms() }
+}
+
+/// Ends the debt of `vm`, if it has one.
+pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
+    let Some(by) = node.state().site.debts.get(&vm).map(|debt| debt.by) else { return Ok(()) };
+    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
+}
+
+impl Failover {
+    /// Commits the debt for a `vm` that runs, and is about to be shut down.
+    pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= Level(6)) else { return Ok(()) };
+        let earlier = state.site.debts.get(&vm).map(|debt| debt.by);
+        let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
+        if let Some(report) = &running {
+            self.asked_to_stop.lock().insert(vm, Asked { run: report.run, failure: None });
+        }
+        if earlier != Some(by) && (running.is_some() || earlier.is_some()) {
+            let change = SiteChange::Owe(Form, self.node.me, vm, by);
+            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a VM that was stopped here, on whatever its disks hold now.
+    pub(super) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
+        sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        self.node.vms.power(vm, true).await
+    }
+
+    fn payment(&self, debt: &Debt, report: &VmReport) -> Payment {
+        let mut all = self.asked_to_stop.lock();
+        let asked = all.entry(report.vm.id).or_insert(Asked { run: report.run, failure: None });
+        let seen = match report.state {
+            VmState::Stopped if asked.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) => {
+                return Payment::Wait;
+            }
+            VmState::Stopped => Seen::Off,
+            VmState::Running if report.run == asked.run => Seen::StillRuns,
+            VmState::Running => Seen::RunsAgain,
+        };
+        debt::payment(debt, seen, now(&self.node))
+    }
+
+    pub(in crate::failover) fn reconcile_debts(&self, state: &State) {
+        self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
+        for (&vm, debt) in state.site.debts.iter() {
+            if debt::payer(state, vm, debt) != self.node.me || !debt::is_due(state, vm) {
+                continue;
+            }
+            let Some(report) = self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica) else { continue };
+            if self.payment(debt, &report) != Payment::Wait {
+                self.work(vm, |this| async move { this.pay(vm).await });
+            }
+        }
+    }
+
+    async fn pay(&self, vm: VmId) -> Result<(), Refusal> {
+        // A node that replays its log meets debts that are long paid.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        let is_due = |debt: &&Debt| debt::payer(&state, vm, debt) == self.node.me && debt::is_due(&state, vm);
+        let Some(debt) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
+        let listed = self.node.vms.service()?.list().await?;
+        let Some(report) = listed.iter().find(|report| report.vm.id == vm) else { return Ok(()) };
+        match self.payment(debt, report) {
+            Payment::Wait => return Ok(()),
+            Payment::Settle => {}
+            Payment::Start => {
+                if let Err(why) = self.start_again(vm).await {
+                    self.asked_to_stop.lock().entry(vm).and_modify(|asked| asked.failure = Some((Instant::now(), why)));
+                    return Ok(());
+                }
+                let message =
+                    format!("{} is started again: what it was shut down for has been given up", report.vm.name);
+                self.node.events.record(Happening::info("vm_power", message).vm(vm).node(&self.node.name));
+            }
+        }
+        settle(&self.node, vm).await
+    }
+
+    /// The alerts for the VMs of this host that are off beyond their deadline, or that fail to start.
+    pub(in crate::failover) fn overdue_starts(&self, state: &State) -> Vec<Note> {
+        let overdue = |(&vm, debt): (&VmId, &Debt)| {
+            let is_off = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Stopped);
+            let failure = self.asked_to_stop.lock().get(&vm).and_then(|asked| asked.failure.clone());
+            let is_late = now(&self.node).is_past(debt) || failure.is_some();
+            let why = failure.map(|(_, why)| format!(": {}", why.message)).unwrap_or_default();
+            (is_off && is_late && debt::payer(state, vm, debt) == self.node.me).then(|| Note {
+                vm,
+                code: "start_overdue".to_owned(),
+                message: format!(
+                    "it was shut down for a move or a restore at {}, and has not started since{why}",
+                    Utc(debt.since)
+                ),
+                remedy: format!(
+                    "`landfall status` shows what it waits for; if it is to stay off: `landfall vm stop {vm}`"
+                ),
+            })
+        };
+        state.site.debts.iter().filter_map(overdue).collect()
+    }
+}

@@ -1,0 +1,174 @@
+//! Which image gets which disk of the point of a restore. Its paths are this host's own (R14).
+
+use std::time::Duration;
+
+use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
+use landfall_proto::model::{DiskSpec, ImageName, Primary, SameDisk};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::image::tree::content_root_of;
+use landfall_replica::image::unchanged::Volumes;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{Image, VmReport, VmRole, VmState};
+use tokio::time::timeout;
+
+use crate::decide::failover::own_disks::{Change, Content, Disk, Plan, Purpose};
+use crate::failover::Failover;
+use crate::failover::own_disks::survey::{Objections, Request};
+use crate::node::answers::mismatched;
+use crate::node::blocking::blocking;
+use crate::node::rewind;
+use crate::send::record::{PointContent, Record};
+
+/// How long a plan waits for a point that has the VM's present disks.
+const POINT_DEADLINE: Duration = Duration::from_secs(30);
+
+pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
+    let purpose = Purpose::Restore(primary.to.clone());
+    Request { vm: primary.vm.clone(), purpose, disks, objections: Objections::new(), mount_points: Vec::new() }
+}
+
+/// The disks of a VM, of its newest point, and of the point that it is to get.
+pub(super) struct Matching<'a> {
+    primary: &'a Primary,
+    images: Vec<Image>,
+    present: PointContent,
+    wanted: &'a [(DiskSpec, Root)],
+    same: Vec<SameDisk>,
+}
+
+impl Matching<'_> {
+    fn present_root(&self, target: &DiskTarget) -> Option<Root> {
+        self.present.disks.iter().find(|(disk, _)| disk == target).map(|(_, root)| *root)
+    }
+
+    fn is_sent(&self, image: &Image) -> bool {
+        self.primary.excluded.contains(&image.target) || self.present_root(&image.target).is_some()
+    }
+
+    /// Whether the newest point was read from the images that the VM has now.
+    fn is_current(&self) -> bool {
+        let is_its = |same: &SameDisk, image: &Image| {
+            image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path))
+        };
+        let has_image = |same: &SameDisk| self.images.iter().any(|image| is_its(same, image));
+        self.same.iter().all(has_image) && self.images.iter().all(|image| self.is_sent(image))
+    }
+
+    /// What `image` is to get, and how that differs from what it holds.
+    fn pair(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
+        let same = self.same.iter().find(|same| same.now == image.target)?;
+        let (then, to) = self.wanted.iter().find(|(disk, _)| disk.target == same.then)?;
+        let from = self.present_root(&image.target)?;
+        let change = if from == *to { Change::None } else { same.overlap.map_or(Change::Unknown, Change::Estimated) };
+        Some((RestoredDisk { number: 0, image: image.clone(), from, to: *to, bytes: then.bytes }, change))
+    }
+
+    fn disks(&self) -> Result<Vec<Disk>, Refusal> {
+        let is_excluded = |target: &DiskTarget| self.primary.excluded.contains(target);
+        let present = self.images.iter().map(|image| Disk {
+            target: image.target.clone(),
+            is_excluded: is_excluded(&image.target),
+            wanted: self.pair(image).map(|(disk, change)| Content { bytes: disk.bytes, change }),
+            image: Some(image.clone()),
+        });
+        let has_image = |then: &DiskTarget| {
+            self.same.iter().any(|same| same.then == *then && self.images.iter().any(|image| image.target == same.now))
+        };
+        let is_gone =
+            |target: &DiskTarget| is_disk_of_guest(target.as_str()) && !is_excluded(target) && !has_image(target);
+        let gone = self.wanted.iter().filter(|(disk, _)| is_gone(&disk.target)).map(|(disk, _)| Disk {
+            target: disk.target.clone(),
+            is_excluded: false,
+            wanted: Some(Content { bytes: disk.bytes, change: Change::Unknown }),
+            image: None,
+        });
+        // It may be one of those that seem gone, under a new name.
+        if let Some(unsent) = self.images.iter().find(|image| !self.is_sent(image) && gone.clone().next().is_some()) {
+            return Err(not_sent(&format!("its disk {} is in no recovery point now", unsent.target)));
+        }
+        Ok(present.chain(gone).collect())
+    }
+
+    /// The disks that are written by `plan`, in the order of the log.
+    pub(super) fn restored(&self, plan: &Plan) -> Vec<RestoredDisk> {
+        let paired = plan.written().filter_map(|image| self.pair(image));
+        (0..).zip(paired).map(|(number, (disk, _))| RestoredDisk { number, ..disk }).collect()
+    }
+}
+
+fn not_sent(why: &str) -> Refusal {
+    Refusal::new(Class::Refused, "old_image_unusable", why)
+        .remedy("repeat this once `landfall vm show VM` shows it copied")
+}
+
+impl Failover {
+    pub(super) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
+        let mut listed = self.node.vms.service()?.list().await?.into_iter();
+        let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        report.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()).remedy("it has left this node"))
+    }
+
+    /// Asks the other site which of the `wanted` disks its newest point has. That point has the `present` content.
+    pub(super) async fn match_disks<'a>(
+        &self,
+        primary: &'a Primary,
+        report: &VmReport,
+        present: PointContent,
+        wanted: &'a [(DiskSpec, Root)],
+    ) -> Result<Matching<'a>, Refusal> {
+        let knows_disks = self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= Level(6));
+        let same = match knows_disks {
+            true => {
+                match rewind::ask(&self.node, primary, RewindRequest::SameDisks(Form, content_root_of(wanted))).await? {
+                    RewindAnswer::SameDisks(_, _, same) => same,
+                    _ => return Err(mismatched("the holder")),
+                }
+            }
+            false => by_name(&present, wanted),
+        };
+        let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
+        Ok(Matching { primary, images, present, wanted, same })
+    }
+
+    pub(super) async fn plan_matched(&self, matching: &Matching<'_>) -> Result<Plan, Refusal> {
+        let request = request(matching.primary, matching.disks()?);
+        self.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
+    }
+
+    /// What a restore of `vm` to the `wanted` disks would do, or why it is refused. The dry run and the run both ask this.
+    pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
+        let state = self.node.state();
+        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let report = self.own_report(vm).await?;
+        self.senders.refuse_paused(vm)?;
+        self.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
+        let folder = self.senders.folder(vm);
+        let matching = match blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await? {
+            Some(present) => Some(self.match_disks(primary, &report, present, wanted).await?),
+            None => None,
+        };
+        let matching = match matching.filter(Matching::is_current) {
+            Some(matching) => matching,
+            None => {
+                let late = |_| not_sent("no recovery point has its present disks yet");
+                let taken = timeout(POINT_DEADLINE, self.senders.point_now(vm, false)).await.map_err(late)??;
+                self.match_disks(primary, &report, taken.content.clone(), wanted).await?
+            }
+        };
+        let mut notes = self.plan_matched(&matching).await?.notes();
+        if report.state != VmState::Running && !state.site.debts.contains(&vm) {
+            notes.push("it is off, and stays off until `landfall vm start`".to_owned());
+        }
+        Ok(notes)
+    }
+}
+
+/// A site of version 0.3.0 knows disks only by their names.
+fn by_name(present: &PointContent, wanted: &[(DiskSpec, Root)]) -> Vec<SameDisk> {
+    let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
+    let both = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
+    both.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()
+}

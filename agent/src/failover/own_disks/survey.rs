@@ -1,0 +1,144 @@
+//! Looks at the disks of a VM on this host, and has `decide::failover::own_disks` make the plan of writing them.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::DiskTarget;
+use landfall_proto::model::{DiskSpec, VmSpec};
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{USE_UNKNOWN, Uses};
+use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
+use landfall_replica::image::indirect::{is_encrypted, stored_in};
+use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::image::{Image, durable, links, mounts};
+
+use crate::decide::failover::own_disks::{self, Change, Disk, File, Findings, Place, Plan, Purpose, Room, Survey};
+use crate::failover::Failover;
+use crate::failover::running::ending::uses_of_others;
+use crate::node::blocking::blocking;
+
+/// The most letters of a VM's name in the name of a file.
+const NAME_MAX: usize = 60;
+
+/// Why the image of each of these disks must not be overwritten.
+pub(super) type Objections = BTreeMap<DiskTarget, Refusal>;
+
+/// What a plan is wanted for.
+pub(super) struct Request {
+    pub(super) vm: VmSpec,
+    pub(super) purpose: Purpose,
+    pub(super) disks: Vec<Disk>,
+    /// What an earlier try has shown.
+    pub(super) objections: Objections,
+    /// Where the file systems of the images were mounted when the VM left.
+    pub(super) mount_points: Vec<PathBuf>,
+}
+
+/// A plan, and what writing by it needs.
+pub(super) struct Planned {
+    pub(super) plan: Plan,
+    /// Who else uses files of this host.
+    pub(super) uses: Uses,
+    /// The images that are volumes, held.
+    pub(super) volumes: Volumes,
+}
+
+/// The image of `disk`, if it is to get other content.
+fn to_write(disk: &Disk) -> Option<&Image> {
+    let is_due = !disk.is_excluded && disk.wanted.is_some_and(|content| content.change != Change::None);
+    disk.image.as_ref().filter(|_| is_due)
+}
+
+impl Failover {
+    /// Makes the plan. `volumes` are those that have been held since an earlier writing.
+    pub(super) async fn plan_disks(&self, mut request: Request, mut volumes: Volumes) -> Result<Planned, Refusal> {
+        let images: Vec<Image> = request.disks.iter().filter_map(to_write).cloned().collect();
+        let pool = async {
+            match request.purpose {
+                Purpose::Homecoming => self.node.vms.service()?.image_folder().await,
+                _ => Ok(None),
+            }
+        };
+        let (uses, pool) = tokio::join!(uses_of_others(&self.node, request.vm.id), pool);
+        request.objections.extend(self.unbarrable(self.shared(&images).await?));
+        let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
+        let node = self.node.name.clone();
+        blocking(move || {
+            let uses = with_neighbours(uses, &images);
+            let mut disks = Vec::new();
+            for disk in &request.disks {
+                let mut found = request.examine(disk, &uses, &mut volumes)?;
+                let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.objection.is_some());
+                if needs_new && !disk.is_excluded && request.purpose == Purpose::Homecoming {
+                    found.place = request.place(disk, pool.clone()?, &uses)?;
+                }
+                disks.push((disk.clone(), found));
+            }
+            let plan = own_disks::plan(&Survey { purpose: request.purpose, node, disks, data_bytes })?;
+            Ok(Planned { plan, uses, volumes })
+        })
+        .await
+    }
+}
+
+impl Request {
+    /// Blocks.
+    fn examine(&self, disk: &Disk, uses: &Uses, volumes: &mut Volumes) -> Result<Findings, Refusal> {
+        let Some((image, content)) = to_write(disk).zip(disk.wanted) else { return Ok(Findings::default()) };
+        // A restore leaves the size of an image as it is.
+        let bytes = if matches!(self.purpose, Purpose::Restore(_)) { image.bytes } else { content.bytes };
+        let wanted = DiskSpec { target: image.target.clone(), bytes };
+        let unfit = match refuse_unfit(std::slice::from_ref(image), &[wanted], uses, volumes) {
+            Err(why) if why.code == USE_UNKNOWN || why.class != Class::Refused => return Err(why),
+            found => found.err(),
+        };
+        let objection = self.objections.get(&disk.target).cloned().or(unfit);
+        let file = if objection.is_none() { file_of(image)? } else { None };
+        Ok(Findings { objection, file, is_encrypted: is_encrypted(&image.path), place: None })
+    }
+
+    /// Where `disk` would get a new image: beside its old one, beside another of the VM, or in the `pool`. Blocks.
+    fn place(&self, disk: &Disk, pool: Option<PathBuf>, uses: &Uses) -> Result<Option<Place>, Refusal> {
+        let mut mount_points = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
+        mount_points.extend(self.mount_points.iter().cloned());
+        let is_usable = |folder: &PathBuf| {
+            let is_folder = folder.is_absolute() && folder.is_dir() && !folder.starts_with("/dev");
+            is_folder && !mounts::awaits_mount(folder, &mount_points)
+        };
+        let images = disk.image.iter().chain(self.disks.iter().filter_map(|other| other.image.as_ref()));
+        let beside = images.map(|image| durable::folder_of(stored_in(&image.path)).to_owned());
+        let Some(folder) = beside.chain(pool).find(is_usable) else { return Ok(None) };
+        Ok(Some(Place {
+            path: free_path(&folder, &self.vm, &disk.target, uses),
+            free_bytes: durable::free_bytes(&folder)?,
+        }))
+    }
+}
+
+/// `None` for a volume, which has all its room already. Blocks.
+fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
+    let path = stored_in(&image.path);
+    let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
+    let room = Room {
+        file_system: file.dev(),
+        free_bytes: durable::free_bytes(path)?,
+        total_bytes: durable::total_bytes(path)?,
+    };
+    Ok(Some(File { allocated_bytes: 512 * file.blocks(), keeps_old_data: links::keeps_old_data(path)?, room }))
+}
+
+/// A path in `folder` that no file has and no definition names. Another site has chosen the VM's name. Blocks.
+fn free_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
+    let plain = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
+    let name: String = vm.name.as_str().trim_start_matches('-').chars().map(plain).take(NAME_MAX).collect();
+    let is_taken = |path: &Path| path.symlink_metadata().is_ok() || uses.iter().flatten().any(|one| one.path == path);
+    let mut path = folder.join(format!("{name}-{target}.qcow2"));
+    for number in 2.. {
+        if !is_taken(&path) {
+            break;
+        }
+        path = folder.join(format!("{name}-{target}-{number}.qcow2"));
+    }
+    path
+}

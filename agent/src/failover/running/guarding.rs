@@ -1,0 +1,183 @@
+//! Keeps VMs from writing into the points that they run from, as a backup script's `blockcommit` would.
+//!
+//! QEMU's own lock refuses that, also to root. It lasts only while this agent runs, so a VM that has got a point's file
+//! all the same is noticed, and keeps it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_replica::folder::overwritten::marked_in;
+use landfall_replica::folder::run::below_runs;
+use landfall_replica::image::{durable, links};
+use landfall_vm::instant::Note;
+use landfall_vm::qemu_locks::refuse_writers;
+use landfall_vm::service::VmReport;
+use parking_lot::Mutex;
+
+use super::ending::uses;
+use crate::failover::Failover;
+use crate::node::blocking::blocking;
+
+/// How often the images of this host's VMs are looked at.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The points of this node that VMs run from.
+#[derive(Clone, Default)]
+pub(in crate::failover) struct Guards {
+    /// The locked files of each replica.
+    locked: Arc<Mutex<BTreeMap<VmId, Vec<File>>>>,
+    /// What is said of the replicas that a VM has written into.
+    overwritten: Arc<Mutex<BTreeMap<VmId, Note>>>,
+}
+
+impl Guards {
+    pub(in crate::failover) fn notes(&self) -> Vec<Note> {
+        self.overwritten.lock().values().cloned().collect()
+    }
+}
+
+/// A file of a point that a VM has as its image.
+struct Taken {
+    /// The VM of the replica.
+    of: VmId,
+    /// The VM that has it: that one, or its test.
+    by: VmId,
+    target: DiskTarget,
+    name: String,
+}
+
+/// The VM whose replica's folder `path` leads through.
+fn replica_on(path: &Path) -> Option<VmId> {
+    path.iter().rev().find_map(|part| part.to_str()?.parse().ok())
+}
+
+impl Failover {
+    /// Locks what lies below the runs of `vm`, and no more.
+    pub(in crate::failover) async fn guard_points(&self, vm: VmId) -> Result<(), Refusal> {
+        let folders = self.replicas.folders(vm);
+        let locked = Arc::clone(&self.guards.locked);
+        blocking(move || {
+            let mut locked = locked.lock();
+            let files = BTreeSet::from_iter(folders.iter().flat_map(|folder| below_runs(folder)));
+            let files: Vec<File> = files.iter().filter_map(|file| refuse_writers(file)).collect();
+            _ = if files.is_empty() { locked.remove(&vm) } else { locked.insert(vm, files) };
+            Ok(())
+        })
+        .await
+    }
+
+    /// Renews the locks of the VMs that have runs or `marks` here, and takes back the files that no VM has any more.
+    pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, marks: &BTreeSet<VmId>) {
+        let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
+        for vm in guarded.union(with_runs) {
+            _ = self.guard_points(*vm).await;
+        }
+        self.guards.overwritten.lock().retain(|vm, _| marks.contains(vm));
+        for vm in marks {
+            if let Err(refusal) = self.reclaim(*vm).await {
+                tracing::debug!(%vm, %refusal, "a file of a replica stays a VM's");
+            }
+        }
+    }
+
+    async fn reclaim(&self, vm: VmId) -> Result<(), Refusal> {
+        let uses = uses(&self.node, vm).await;
+        // Its failover would start it again from that file.
+        let is_over = !self.node.state().vm(vm).is_failed_over();
+        let _reading = self.replicas.read(vm);
+        let replica = self.replicas.history(vm).await?;
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        self.guards.overwritten.lock().insert(vm, overwritten(vm, &store.overwritten_points()));
+        let store = blocking(move || if is_over { store.reclaim(&uses).map(|()| store) } else { Ok(store) }).await?;
+        if is_over {
+            self.guards.overwritten.lock().remove(&vm);
+        }
+        if self.node.state().replicas.contains(&vm) {
+            self.replicas.record(vm, replica.epoch, &store);
+        }
+        Ok(())
+    }
+
+    /// Never ends.
+    pub(in crate::failover) async fn watch_points(&self) {
+        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
+        loop {
+            rhythm.tick().await;
+            let Some(reports) = self.node.vms.vms() else { continue };
+            if let Err(refusal) = self.mark_taken_points(&reports).await {
+                tracing::warn!(%refusal, "it is not recorded yet that a VM writes into a point");
+            }
+        }
+    }
+
+    /// Marks the files of points that the VMs of these `reports` have as their images.
+    pub(in crate::failover) async fn mark_taken_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
+        let images = reports.iter().flat_map(|report| report.images.iter().map(|image| (report.vm.id, image)));
+        let may_be_point = |path: &Path| {
+            let is_beside_run = |folder: &Path| folder.ends_with("images") && !folder.iter().any(|part| part == "..");
+            replica_on(path).filter(|_| !is_beside_run(durable::folder_of(path)))
+        };
+        let mut suspects = Vec::new();
+        for (by, image) in images {
+            suspects.extend(may_be_point(&image.path).map(|of| (of, by, image.clone(), self.replicas.folders(of))));
+        }
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        let found = blocking(move || {
+            let taken = suspects.into_iter().filter_map(|(of, by, image, folders)| {
+                let folder = links::identity(durable::folder_of(&image.path))?;
+                let folder = folders.iter().find(|own| links::identity(own) == Some(folder))?;
+                let name = image.path.file_name()?.to_str()?.to_owned();
+                (!marked_in(folder).contains(&name)).then_some(Taken { of, by, target: image.target, name })
+            });
+            Ok(Vec::from_iter(taken))
+        });
+        for taken in found.await? {
+            self.mark_taken(taken).await?;
+        }
+        Ok(())
+    }
+
+    async fn mark_taken(&self, Taken { of: vm, by, target, name }: Taken) -> Result<(), Refusal> {
+        let _reading = self.replicas.read(vm);
+        let replica = self.replicas.history(vm).await?;
+        let failover = self.node.state().vm(vm).promotion.filter(|_| by == vm).map(|promotion| promotion.id);
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        let store = blocking(move || {
+            let linked = failover.map_or(Ok(()), |id| store.link_into_run(id, &target, &name));
+            store.mark_overwritten(&name).and(linked).map(|()| store)
+        })
+        .await?;
+        if self.node.state().replicas.contains(&vm) {
+            self.replicas.record(vm, replica.epoch, &store);
+        }
+        let note = overwritten(vm, &store.overwritten_points());
+        let message = format!("{}: {}", replica.vm.name, note.message);
+        self.node.events.record(Happening::warning("points_overwritten", message).vm(vm).node(&self.node.name));
+        self.guards.overwritten.lock().insert(vm, note);
+        Ok(())
+    }
+}
+
+fn overwritten(vm: VmId, points: &[u64]) -> Note {
+    let points: Vec<String> = points.iter().map(u64::to_string).collect();
+    Note {
+        vm,
+        code: "points_overwritten".to_owned(),
+        message: format!(
+            "a block commit has written the VM's disk into its replica, so the points {} and their ticks are lost on this node",
+            points.join(", ")
+        ),
+        remedy:
+            "the VM's own data is safe. Give `virsh blockcommit` the option --shallow, so that it commits only its own \
+                 snapshot. Another node's copy still has the points"
+                .to_owned(),
+    }
+}

@@ -1,0 +1,40 @@
+//! What a failover from a point gives up, as its plan announces it.
+
+use landfall_proto::id::UnixMillis;
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::{ROWS_MAX, RewindAnswer, RewindRequest, Window};
+use landfall_proto::model::{PointName, Replica};
+use landfall_proto::planted::{self, Bug};
+
+use super::Prepared;
+use crate::decide::failover::{bytes_after, loss};
+use crate::vms::actions::rewinding;
+use crate::vms::parts::Parts;
+
+/// Takes `point`, one of the `points` of `replica`.
+pub(super) async fn choose(parts: &Parts, replica: &Replica, points: &[Point], point: &Point, prepared: &mut Prepared) {
+    prepared.choice.loss = loss(points, point, parts.node.outside.clock.wall().0);
+    let has_newer = points.iter().any(|other| other.sequence > point.sequence);
+    if has_newer && let Some(bytes) = Box::pin(ticks_after(parts, replica, point)).await {
+        prepared.choice.loss.bytes = bytes;
+    }
+    if planted::is(Bug::LossNotAnnounced) {
+        prepared.choice.loss = Default::default();
+    }
+    prepared.plan.point = Some(point.sequence);
+    prepared.plan.taken_at = Some(point.taken_at.into());
+    prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));
+    prepared.plan.loss_bytes = Some(prepared.choice.loss.bytes);
+    prepared.choice.point = Some(PointName { sequence: point.sequence, root: point.root });
+    prepared.chosen = Some(point.clone());
+}
+
+/// What the ticks after `point` have changed, if the trail has all of them.
+async fn ticks_after(parts: &Parts, replica: &Replica, point: &Point) -> Option<u64> {
+    parts.node.state().rewind_span()?;
+    let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
+    match rewinding::ask(parts, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
+        Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),
+        _ => None,
+    }
+}

@@ -1,0 +1,44 @@
+//! `vm unbar`: the only way past the bar on half written images that nothing will complete.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Class, Refusal};
+
+use crate::node::half_written::is_half_written;
+use crate::node::levels::known_everywhere;
+use crate::vms::parts::Parts;
+use crate::vms::status::census::resolve;
+
+/// Gives the images of `selector` up.
+pub async fn unbar(parts: &Parts, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
+    let node = &parts.node;
+    known_everywhere(node, "`vm unbar`", Level(6))?;
+    // A VM that has left, and is not replicated, is known only by its UUID.
+    let vm = match selector.to_string().parse() {
+        Ok(vm) => vm,
+        Err(_) => resolve(node, selector).await?,
+    };
+    let state = node.state();
+    let outcome = if state.site.half_restored.contains(&vm) || is_half_written(node, vm) {
+        "may start and be replicated with its images as they are. Restore it again first: `landfall vm restore`"
+    } else if state.awaits_unreplicated(vm) || state.replicas.contains(&vm) {
+        "is no longer expected home. Half written files get the ending .half-written; start nothing from such a volume"
+    } else {
+        let message = format!("no image of VM {vm} is barred as half written");
+        return Err(Refusal::new(Class::NotFound, "not_found", message)
+            .field("vm")
+            .remedy("run it on the node that `landfall doctor` names"));
+    };
+    if !request.yes {
+        let message = format!("the command is not confirmed. Afterwards VM {vm} {outcome}");
+        return Err(Refusal::new(Class::Refused, "not_confirmed", message).remedy("confirm with --yes"));
+    }
+    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
+    parts.failover.give_restore_up(vm).await?;
+    let summary = format!("VM {vm} {outcome}.");
+    node.events.record(Happening::warning("image_abandoned", summary.clone()).vm(vm).node(&node.name));
+    Ok(VmUnbarred { uuid: vm, summary })
+}

@@ -1,0 +1,136 @@
+//! What belongs to a VM outlives its replication while the VM is away from its home.
+//!
+//! The home keeps the VM's definition, addresses, exclusions and bars, and the failover that names its images. The site that runs
+//! the VM keeps its home, its lineage and its old copies. All of it but the old copies ends with `site adopt`, or with `vm disable`
+//! of a VM that is at home.
+
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::{Level, Since};
+use landfall_proto::model::PromotionId;
+use landfall_proto::{Class, Refusal};
+
+use super::origin::Origin;
+use super::{Entry, State};
+
+impl State {
+    /// The failover by which `vm` has left this site, its home. Its old images and its definition are recorded under it.
+    pub fn left_by(&self, vm: VmId) -> Option<PromotionId> {
+        self.site.origins.get(&vm).and_then(|origin| origin.left_by.0).or(self.lineage(vm))
+    }
+
+    /// Whether this site is the home of `vm`, which has left it and is not replicated to it any more.
+    pub fn awaits_unreplicated(&self, vm: VmId) -> bool {
+        self.replicated(vm).is_none() && self.site.origins.get(&vm).is_some_and(|origin| origin.left_by.0.is_some())
+    }
+
+    /// The lineage that `vm` had when its replication was disabled here, away from its home.
+    pub(super) fn retained_lineage(&self, vm: VmId) -> Option<PromotionId> {
+        self.site.origins.get(&vm)?.lineage.0
+    }
+
+    fn change_belongings(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
+        if self.level >= Level(6) {
+            self.change_origin(vm, change);
+        }
+    }
+
+    /// `vm` leaves this site by the failover `id`.
+    pub(super) fn record_leaving(&mut self, vm: VmId, id: PromotionId) {
+        let left_by = Since(self.homes.contains(&vm).then_some(id));
+        self.change_belongings(vm, |origin| origin.left_by = left_by);
+    }
+
+    /// `vm` is this site's own again.
+    pub(super) fn record_return(&mut self, vm: VmId) {
+        self.change_belongings(vm, |origin| origin.left_by = Since(None));
+    }
+
+    /// The primary `vm` is about to be disabled.
+    pub(super) fn retain_lineage(&mut self, vm: VmId) {
+        let lineage = Since(self.home_of(vm).and(self.lineage(vm)));
+        self.change_belongings(vm, |origin| origin.lineage = lineage);
+    }
+
+    /// `vm` has been enabled here.
+    pub(super) fn restore_belongings(&mut self, vm: VmId) {
+        if let Some(lineage) = self.retained_lineage(vm).filter(|_| !self.has_no_other_home(vm)) {
+            self.lineages.put(vm, lineage);
+        }
+        if self.site.origins.get(&vm).is_some_and(|origin| origin.left_by.0.is_some()) {
+            // Somebody has defined it at its home again, without a failback.
+            self.site.sent_as.take(&vm);
+        }
+        self.change_belongings(vm, |origin| {
+            origin.lineage = Since(None);
+            origin.left_by = Since(None);
+        });
+    }
+
+    /// The replica of `vm` is about to be removed.
+    pub(super) fn retain_belongings(&mut self, vm: VmId) {
+        let left_by = Since(self.left_by(vm).filter(|_| self.homes.contains(&vm)));
+        let old_copies = self.site.origins.take(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();
+        self.change_belongings(vm, |origin| *origin = Origin { left_by, old_copies, ..Origin::default() });
+    }
+
+    /// `from` is about to place a replica of `vm`. If that site keeps lineages and names none, it has adopted the VM.
+    pub(super) fn learn_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
+        let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= Level(6));
+        if self.awaits_unreplicated(vm) && keeps_lineages && lineage.is_none() {
+            self.record_return(vm);
+            self.forget_belongings(vm);
+        }
+    }
+
+    /// Forgets what is not needed of `vm`, whose replication has ended.
+    pub(super) fn forget_belongings(&mut self, vm: VmId) {
+        if self.retained_lineage(vm).is_none() {
+            self.site.recovered.take(&vm);
+        }
+        if self.awaits_unreplicated(vm) {
+            return;
+        }
+        self.homes.take(&vm);
+        self.home_definitions.take(&vm);
+        self.site.sent_as.take(&vm);
+        if !self.site.half_restored.contains(&vm) {
+            self.site.bars.take(&vm);
+        }
+    }
+
+    /// The old copies at `site`, which is unpaired, of the VMs that have nothing else at this site.
+    pub(super) fn forget_old_copies_at(&mut self, site: &Fqdn) {
+        let only_recorded = |vm: &VmId| self.replicated(*vm).is_none() && !self.is_detached(*vm);
+        let vms: Vec<VmId> = self.site.origins.keys().copied().filter(only_recorded).collect();
+        for vm in vms {
+            self.change_belongings(vm, |origin| origin.old_copies.retain(|old| old.site != *site));
+        }
+    }
+
+    /// The half written images of `vm` are whole, or are given up.
+    pub(super) fn unbar(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
+        if self.replicas.contains(&vm) {
+            let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");
+            let remedy =
+                format!("run `landfall site failback`, or first end its replication: `landfall vm disable {vm}`");
+            return Err(Refusal::new(Class::Refused, "vm_is_replica", message).field("vm").remedy(remedy));
+        }
+        let has_writer = |node| self.member_named(node).is_some();
+        if self.site.restore_of(vm).is_some_and(|(.., row)| row.progress.node.as_ref().is_some_and(has_writer)) {
+            self.site.refuse_restoring(vm)?;
+        }
+        if let Some((number, ..)) = self.site.restore_of(vm) {
+            self.give_run_up(entry, number, None);
+        }
+        self.site.half_restored.take(&vm);
+        if self.replicated(vm).is_none() {
+            self.record_return(vm);
+            self.forget_belongings(vm);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[path = "belongings_tests.rs"]
+mod tests;

@@ -1,0 +1,44 @@
+//! What each site still knows of a VM that is away, after `vm disable`.
+
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, FailoverStep, SiteChange};
+
+use super::State;
+use crate::state::fixture::{Bench, R1};
+use crate::state::reversal_tests::{POINT, VM, id, it, primary, returns, step};
+
+/// A home whose VM has moved away by the failover 1.
+fn home() -> Bench {
+    let mut home = primary();
+    home.state.level = Level(6);
+    home.ok(step(FailoverStep::Depart { id: id(1) }));
+    home.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
+    home.ok(step(FailoverStep::Departed { id: id(1) }));
+    home.ok(returns(1, None, false));
+    home.ok(step(FailoverStep::Returned { id: id(1) }));
+    home
+}
+
+fn end_replica(home: &mut Bench) {
+    home.ok(Command::RemoveReplica { vm: it(), primary: None });
+}
+
+#[test]
+fn a_home_knows_its_vm_and_its_images_after_the_replica_has_ended() {
+    let mut home = home();
+    end_replica(&mut home);
+    assert!(home.state.awaits_unreplicated(it()) && home.state.homes.contains(&it()));
+    assert_eq!(State::from_archive(&home.state.archive().unwrap()).unwrap(), home.state);
+    home.place(VM, R1);
+    assert_eq!(home.state.left_by(it()), Some(id(1)));
+}
+
+#[test]
+fn images_are_given_up_only_once_no_failback_can_complete_them() {
+    let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, it())));
+    let mut home = home();
+    assert_eq!(home.refused(unbar()), "vm_is_replica");
+    end_replica(&mut home);
+    home.ok(unbar());
+    assert!(home.state.left_by(it()).is_none() && !home.state.homes.contains(&it()));
+}

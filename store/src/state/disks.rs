@@ -1,0 +1,106 @@
+//! The identity of the disks of each point. A row holds from its point on, until the next row.
+//!
+//! A disk follows its image to another name, and its name to another image that has its data. It ends with the first point
+//! that lacks it.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Position, VmId};
+use landfall_proto::model::{DiskId, KnownDisk, SeenDisk};
+
+use super::{Entry, SiteState, State};
+use crate::limits;
+
+/// The disks of some points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskRow<'a> {
+    /// The number of the first of these points.
+    pub first: u64,
+    /// The disks; none if they are forgotten.
+    pub disks: &'a [KnownDisk],
+}
+
+/// Gives each disk that is `seen` the identity of one of those `before`, or else a new one.
+fn identify(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<KnownDisk> {
+    let has_image = |old: &KnownDisk, disk: &SeenDisk| old.image.is_some() && old.image == disk.image;
+    let mut given = Vec::new();
+    let mut identified = Vec::new();
+    for (place, disk) in (0..).zip(seen) {
+        let by_image = before.iter().find(|old| has_image(old, disk));
+        let has_moved = |old: &&KnownDisk| seen.iter().any(|other| has_image(old, other));
+        let by_data = before.iter().find(|old| old.target == disk.target && disk.keeps_data && !has_moved(old));
+        let known = by_image.or(by_data).map(|old| old.id).filter(|id| !given.contains(id));
+        let id = known.unwrap_or(DiskId { first_seen: now, place });
+        given.push(id);
+        identified.push(KnownDisk { id, target: disk.target.clone(), image: disk.image });
+    }
+    identified
+}
+
+impl SiteState {
+    /// The rows of `vm`, oldest first.
+    pub fn disk_rows(&self, vm: VmId) -> impl DoubleEndedIterator<Item = DiskRow<'_>> {
+        self.disks.range((vm, 0)..=(vm, u64::MAX)).map(|((_, first), disks)| DiskRow { first: *first, disks })
+    }
+
+    /// The row that holds for a point; `None` if the point is older than all.
+    pub fn disks_at(&self, vm: VmId, point: u64) -> Option<DiskRow<'_>> {
+        self.disk_rows(vm).rfind(|row| row.first <= point)
+    }
+
+    /// Records the disks that are `seen` in `point`, which descends from the point `parent`.
+    pub(super) fn record_disks(&mut self, entry: Entry, vm: VmId, point: u64, parent: u64, seen: &[SeenDisk]) {
+        let before = self.disks_at(vm, parent).map_or(&[][..], |row| row.disks);
+        let disks = identify(before, seen, entry.position);
+        // Their numbers are used again, or their change set was given up.
+        let void: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first >= point).collect();
+        void.into_iter().for_each(|first| _ = self.disks.take(&(vm, first)));
+        let is_same = |old: &KnownDisk, new: &KnownDisk| old.id == new.id && old.target == new.target;
+        let goes_on = |row: &DiskRow<'_>| {
+            row.disks.len() == disks.len() && row.disks.iter().zip(&disks).all(|(old, new)| is_same(old, new))
+        };
+        let first = self.disks_at(vm, point).filter(goes_on).map_or(point, |row| row.first);
+        self.disks.put((vm, first), disks);
+        let rows: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first > 0).collect();
+        if let Some(oldest) = rows.first().filter(|_| rows.len() > limits::DISK_CHANGES) {
+            self.disks.take(&(vm, *oldest));
+            self.disks.put((vm, 0), Vec::new());
+        }
+    }
+}
+
+impl State {
+    /// Whether it changes anything that the primary of `vm` has `seen` these disks in `point`.
+    pub fn are_new_disks(&self, vm: VmId, point: u64, seen: &[SeenDisk]) -> bool {
+        let is_known = |row: DiskRow<'_>| row.first <= point && identify(row.disks, seen, self.applied) == row.disks;
+        !self.site.disk_rows(vm).next_back().is_some_and(is_known) || self.site.has_stay_beyond(vm, point)
+    }
+
+    pub(super) fn learn_disks(&mut self, entry: Entry, vm: VmId, point: u64, seen: &[SeenDisk]) -> Result<(), Refusal> {
+        self.require_replica(vm)?;
+        self.refuse_promoted(vm)?;
+        self.refuse_returning(vm)?;
+        if seen.len() > limits::DISKS || point == 0 {
+            return Err(Refusal::invalid("disks", &seen.len().to_string(), "name at most 128 disks of a point"));
+        }
+        self.forget_unreplicated_points();
+        self.site.resume_points(vm, point);
+        self.site.record_disks(entry, vm, point, point - 1, seen);
+        Ok(())
+    }
+
+    /// What is known of points outlasts their replica, as their files do. It goes once there is too much of it.
+    pub(super) fn forget_unreplicated_points(&mut self) {
+        if self.site.disks.len() + self.site.stays.len() < 4 * limits::REPLICAS {
+            return;
+        }
+        let is_over = |vm: &VmId| self.replicated(*vm).is_none();
+        let rows: Vec<(VmId, u64)> = self.site.disks.keys().filter(|(vm, _)| is_over(vm)).copied().collect();
+        let stays: Vec<VmId> = self.site.stays.keys().copied().filter(is_over).collect();
+        rows.iter().for_each(|row| _ = self.site.disks.take(row));
+        stays.iter().for_each(|vm| _ = self.site.stays.take(vm));
+    }
+}
+
+#[cfg(test)]
+#[path = "disks_tests.rs"]
+pub(super) mod tests;

@@ -1,0 +1,76 @@
+//! Which disk of a later point is a disk of an earlier one.
+
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, DiskId, ImageName, SeenDisk, SiteChange};
+
+use super::State;
+use crate::limits;
+use crate::state::fixture::{Bench, name};
+use crate::state::reversal_tests::{it, replica};
+
+pub(in crate::state) fn seen(target: &str, image: &str, keeps_data: bool) -> SeenDisk {
+    SeenDisk { target: name(target), image: Some(ImageName::of(image.as_ref())), keeps_data }
+}
+
+pub(in crate::state) fn announces(point: u64, disks: &[SeenDisk]) -> Command {
+    Command::Site(Form, Box::new(SiteChange::Disks(Form, it(), point, disks.to_vec())))
+}
+
+fn site_with(disks: &[SeenDisk]) -> Bench {
+    let mut site = replica();
+    site.state.level = Level(6);
+    site.ok(announces(1, disks));
+    site
+}
+
+fn identity(site: &Bench, point: u64, target: &str) -> Option<DiskId> {
+    let row = site.state.site.disks_at(it(), point)?;
+    row.disks.iter().find(|disk| disk.target.as_str() == target).map(|disk| disk.id)
+}
+
+#[test]
+fn a_disk_follows_its_image_to_another_name_and_its_name_to_a_copy() {
+    let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
+    site.ok(announces(4, &[seen("vda", "b", false), seen("vdb", "a", false)]));
+    assert_eq!(identity(&site, 4, "vda"), identity(&site, 3, "vdb"));
+    assert_eq!(identity(&site, 4, "vdb"), identity(&site, 3, "vda"));
+    site.ok(announces(6, &[seen("vda", "copy of b", true), seen("vdb", "a", true)]));
+    assert_eq!(identity(&site, 6, "vda"), identity(&site, 1, "vdb"));
+    assert_eq!(site.state.site.disk_rows(it()).count(), 2, "a copy needs no row");
+    assert_eq!(State::from_archive(&site.state.archive().unwrap()).unwrap(), site.state);
+}
+
+#[test]
+fn a_disk_ends_with_its_detach_and_when_another_takes_its_name() {
+    let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
+    site.ok(announces(3, &[seen("vda", "a", true)]));
+    site.ok(announces(5, &[seen("vda", "archive", false), seen("vdb", "b", false)]));
+    assert_eq!(identity(&site, 4, "vdb"), None);
+    assert_ne!(identity(&site, 5, "vdb"), identity(&site, 2, "vdb"));
+    assert_ne!(identity(&site, 5, "vda"), identity(&site, 4, "vda"));
+}
+
+#[test]
+fn a_disk_that_is_rewritten_in_its_image_stays_the_same_and_needs_no_commit() {
+    let site = site_with(&[seen("vda", "a", true)]);
+    assert!(!site.state.are_new_disks(it(), 9, &[seen("vda", "a", false)]));
+    assert!(site.state.are_new_disks(it(), 9, &[seen("vda", "b", true)]));
+}
+
+#[test]
+fn the_disks_of_a_change_set_that_was_given_up_leave_no_trace() {
+    let mut site = site_with(&[seen("vda", "a", true)]);
+    site.ok(announces(5, &[seen("vda", "b", false)]));
+    site.ok(announces(5, &[seen("vda", "a", true)]));
+    assert_eq!(identity(&site, 5, "vda"), identity(&site, 1, "vda"));
+}
+
+#[test]
+fn past_the_limit_the_oldest_points_have_no_known_disk() {
+    let mut site = site_with(&[seen("vda", "a", true)]);
+    for point in 2..limits::DISK_CHANGES as u64 + 10 {
+        site.ok(announces(point, &[seen("vda", &point.to_string(), false)]));
+    }
+    assert_eq!(site.state.site.disk_rows(it()).count(), limits::DISK_CHANGES + 1);
+    assert!(site.state.site.disks_at(it(), 1).is_some_and(|row| row.disks.is_empty()));
+}

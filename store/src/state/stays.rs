@@ -1,0 +1,135 @@
+//! The lineage of points. While a VM runs at the site of its points, that site gets none; and if the VM has started from an
+//! older one, the later ones are abandoned.
+//!
+//! ```text
+//!   points   3   4   5   6                9   10
+//!                |   '---'-- abandoned    |
+//!                '-- the VM's stay here --'
+//! ```
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Level;
+use landfall_proto::model::{Answer, PromotionId, SeenDisk, TakenIn};
+use serde::{Deserialize, Serialize};
+
+use super::{Entry, SiteState, State};
+use crate::limits;
+
+/// A time for which a VM has run at this site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Stay {
+    /// The point that it has started from.
+    pub from: u64,
+    /// When; 0 if it has always been here, or if that is not known.
+    pub since: UnixMillis,
+    /// The first point that descends from what it wrote here. `None` until it has left.
+    pub next: Option<u64>,
+}
+
+impl Stay {
+    /// Whether the VM does not descend from the point of this number.
+    pub fn abandons(&self, point: u64) -> bool {
+        point > self.from && self.next.is_none_or(|next| point < next)
+    }
+}
+
+impl SiteState {
+    fn stays_of(&self, vm: VmId) -> &[Stay] {
+        self.stays.get(&vm).map_or(&[], Vec::as_slice)
+    }
+
+    fn change_stays(&mut self, vm: VmId, change: impl FnOnce(&mut Vec<Stay>)) {
+        let mut stays = self.stays_of(vm).to_vec();
+        change(&mut stays);
+        if stays.len() > limits::STAYS {
+            // No point before the forgotten one can be told from those that it has abandoned.
+            stays.remove(0);
+            stays[0] = Stay { from: 0, since: UnixMillis(0), ..stays[0] };
+        }
+        if stays.is_empty() { drop(self.stays.take(&vm)) } else { self.stays.put(vm, stays) }
+    }
+
+    /// Whether a stay of `vm` has not ended by the point of this number.
+    pub(super) fn has_stay_beyond(&self, vm: VmId, point: u64) -> bool {
+        self.stays_of(vm).last().is_some_and(|stay| stay.next.is_none_or(|next| next > point))
+    }
+
+    /// A primary sends `point`. Its site has the VM, and may have begun to count anew.
+    pub(super) fn resume_points(&mut self, vm: VmId, point: u64) {
+        self.change_stays(vm, |stays| {
+            stays.retain(|stay| stay.from < point);
+            stays.iter_mut().for_each(|stay| stay.next = Some(stay.next.map_or(point, |next| next.min(point))));
+        });
+    }
+
+    /// The failover of `vm` is taken back, so its points go on as before.
+    pub(super) fn cancel_stay(&mut self, vm: VmId) {
+        self.change_stays(vm, |stays| _ = stays.pop_if(|stay| stay.next.is_none()));
+    }
+}
+
+impl State {
+    /// The stay of `vm`, if it is at this site.
+    pub fn present_stay(&self, vm: VmId) -> Option<Stay> {
+        let is_here = self.has_vm_itself(vm) || self.returns.contains(&vm) || !self.replicas.contains(&vm);
+        self.site.stays_of(vm).last().copied().filter(|stay| stay.next.is_none() && is_here)
+    }
+
+    /// The stays from which `vm` descends, newest first. One that lies in an abandoned lineage is not among them.
+    pub fn own_stays(&self, vm: VmId) -> Vec<Stay> {
+        let mut own = Vec::from_iter(self.present_stay(vm));
+        for stay in self.site.stays_of(vm).iter().rev() {
+            if stay.next.is_some_and(|next| own.last().is_none_or(|later| next <= later.from)) {
+                own.push(*stay);
+            }
+        }
+        own
+    }
+
+    /// `vm` starts here from the point `from`.
+    pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
+        if self.level >= Level(6) {
+            self.forget_unreplicated_points();
+            self.site.cancel_stay(vm);
+            self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.at, next: None }));
+        }
+    }
+
+    fn end_stay(&mut self, entry: Entry, vm: VmId, taken: &TakenIn) {
+        let unknown = Stay { from: taken.point.saturating_sub(1), since: UnixMillis(0), next: None };
+        let stay = self.present_stay(vm).unwrap_or(unknown);
+        let next = Some(taken.point.saturating_add(taken.is_abandoned.into()));
+        self.site.cancel_stay(vm);
+        self.site.change_stays(vm, |stays| stays.push(Stay { next, ..stay }));
+        let disks = &taken.disks[..taken.disks.len().min(limits::DISKS)];
+        self.site.record_disks(entry, vm, taken.point, stay.from, disks);
+    }
+
+    /// The holder has made a point of the disks that `vm` had here until the failover `id`.
+    pub(super) fn taken_in(&mut self, entry: Entry, vm: VmId, id: PromotionId, taken: &TakenIn) -> Answer {
+        if self.returns.get(&vm).is_some_and(|back| back.id == id) {
+            self.end_stay(entry, vm, taken);
+        }
+        self.returned(entry, vm, id)
+    }
+
+    /// What `vm` has written since its failover has become `point`, from which it goes on here.
+    pub(super) fn continue_stay(&mut self, entry: Entry, vm: VmId, point: u64) {
+        let Some(stay) = self.present_stay(vm) else { return };
+        // A VM moves in only with the disks that it has started with.
+        let known = self.site.disks_at(vm, stay.from).map_or(&[][..], |row| row.disks);
+        let disks = known.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
+        let taken = TakenIn { point, is_abandoned: false, disks: disks.collect() };
+        if taken.disks.is_empty() {
+            self.site.resume_points(vm, point);
+        } else {
+            self.end_stay(entry, vm, &taken);
+        }
+        self.begin_stay(entry, vm, point);
+    }
+}
+
+#[cfg(test)]
+#[path = "stays_tests.rs"]
+mod tests;

@@ -1,0 +1,77 @@
+//! Which points a VM descends from, after it has run at their site.
+
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{Command, FailoverStep, HistoryStep, Loss, PointName, SiteChange, TakenIn};
+
+use crate::state::disks::tests::{announces, seen};
+use crate::state::fixture::{Bench, R1};
+use crate::state::reversal_tests::{POINT, VM, id, it, replica, returns, step};
+
+fn fail_over(site: &mut Bench, number: u128, sequence: u64) {
+    let epoch = site.replica(VM).epoch;
+    let point = PointName { sequence, ..POINT };
+    site.ok(step(FailoverStep::Promote {
+        epoch,
+        id: id(number),
+        point,
+        loss: Loss::default(),
+        if_died: Default::default(),
+    }));
+}
+
+/// The VM of the failover `number` is reversed, moves home, and its disks here become `point`.
+fn fail_back(site: &mut Bench, number: u128, point: u64) {
+    site.ok(step(FailoverStep::Complete { id: id(number) }));
+    site.ok(step(FailoverStep::Reverse { id: id(number) }));
+    site.ok(step(FailoverStep::Reversed { id: id(number) }));
+    let back = id(number + 100);
+    let epoch = site.state.primaries.get(&it()).unwrap().sender_epoch;
+    site.ok(site.claims(VM, R1, epoch, false));
+    site.ok(step(FailoverStep::Depart { id: back }));
+    site.ok(step(FailoverStep::Release { id: back, point: POINT }));
+    site.ok(step(FailoverStep::Departed { id: back }));
+    site.ok(returns(number + 100, Some(id(number)), false));
+    let taken = TakenIn { point, is_abandoned: false, disks: vec![seen("vda", "overlay", true)] };
+    site.ok(Command::Site(Form, Box::new(SiteChange::History(Form, it(), HistoryStep::TakenIn(Form, back, taken)))));
+}
+
+fn site() -> Bench {
+    let mut site = replica();
+    site.state.level = Level(6);
+    site.ok(announces(1, &[seen("vda", "a", true)]));
+    site
+}
+
+fn abandoned(site: &Bench) -> Vec<u64> {
+    let stays = site.state.own_stays(it());
+    (1..=12).filter(|point| stays.iter().any(|stay| stay.abandons(*point))).collect()
+}
+
+#[test]
+fn a_failover_from_an_older_point_abandons_the_later_ones_and_keeps_the_disks() {
+    let mut site = site();
+    fail_over(&mut site, 1, 3);
+    assert_eq!(abandoned(&site), Vec::from_iter(4..=12));
+    fail_back(&mut site, 1, 7);
+    assert_eq!(abandoned(&site), [4, 5, 6]);
+    let disk = |point| site.state.site.disks_at(it(), point).unwrap().disks[0].id;
+    assert_eq!(disk(7), disk(3));
+}
+
+#[test]
+fn a_cancelled_failover_abandons_nothing() {
+    let mut site = site();
+    fail_over(&mut site, 1, 3);
+    site.ok(step(FailoverStep::Withdraw { id: id(1) }));
+    site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
+    assert_eq!(abandoned(&site), [0; 0]);
+}
+
+#[test]
+fn a_failover_from_an_abandoned_point_makes_that_lineage_the_own_one() {
+    let mut site = site();
+    fail_over(&mut site, 1, 3);
+    fail_back(&mut site, 1, 7);
+    fail_over(&mut site, 2, 5);
+    assert_eq!(abandoned(&site), Vec::from_iter(6..=12));
+}

@@ -1,0 +1,181 @@
+//! `vm restore` wherever the VM runs, and what a VM keeps while it is away.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, tell};
+use crate::sites::commands::date;
+use crate::sites::world::{MINUTE, cap};
+use crate::sites::{History, live};
+
+impl History {
+    fn images_of_db(&self) -> Vec<PathBuf> {
+        let host = self.host_of_db();
+        self.hypervisors().hosts[host].domains[&self.id(DB)].definition.disks.values().cloned().collect()
+    }
+
+    /// A time that has points before and after it.
+    async fn a_time(&mut self) -> String {
+        self.pass(A_WHILE).await;
+        let time = date(self.now()).to_string();
+        self.pass(A_WHILE).await;
+        time
+    }
+
+    async fn keep_trails(&mut self) {
+        for site in [0, 1] {
+            self.expect(site, "settings set rewind=8h", 0).await;
+        }
+    }
+}
+
+#[test]
+fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let clean = history.a_time().await;
+            let encrypted = history.a_time().await;
+            history.lose(0).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, &format!("site failover {} --before {clean} --yes", cap(0)), 0).await;
+            let away = history.a_time().await;
+            while history.repair(1, true).await {}
+            history.pass(A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.pass(A_WHILE).await;
+
+            let said = history.expect(0, &format!("vm restore db --before {away} --yes"), 3).await;
+            assert!(said.contains(&format!("the VM ran at {}", cap(1))), "{said}");
+            let said = history.expect(0, "point list db", 0).await;
+            assert!(said.contains("abandoned") && said.contains("the trail"), "{said}");
+            let arrivals = history.arrivals;
+            history.expect(0, &format!("vm restore db --before {encrypted} --yes --wait"), 0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.arrivals, arrivals + 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_is_failed_over_goes_back_by_the_same_command() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let clean = history.a_time().await;
+            history.lose_home().await;
+            let later = history.a_time().await;
+            let said = history.expect(1, &format!("vm restore db --before {later} --yes"), 3).await;
+            assert!(said.contains("no point has what it has written since"), "{said}");
+            let arrivals = history.arrivals;
+            let said = history.expect(1, &format!("vm restore db --before {clean} --yes"), 0).await;
+            assert!(said.contains("It is still failed over"), "{said}");
+            history.pass(A_WHILE).await;
+            assert_eq!(history.arrivals, arrivals + 1);
+            let status = history.world.read(history.host_of_db(), "failover status db").await;
+            assert_eq!(status["branches"].as_array().unwrap().len(), 1, "{status}");
+            history.find_writes();
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_has_moved_goes_back_to_before_its_move_and_is_protected_again() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let at_home = history.a_time().await;
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            let away = history.a_time().await;
+            for time in [away, at_home] {
+                let arrivals = history.arrivals;
+                let said = history.expect(1, &format!("vm restore db --before {time} --yes"), 0).await;
+                assert!(said.contains(&format!("protected by {}", cap(0))), "{said}");
+                history.pass(A_WHILE).await;
+                assert_eq!(history.arrivals, arrivals + 1);
+            }
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_comes_home_to_its_own_images_although_its_replication_was_ended_at_either_site() {
+    tell(2, |seed| async move {
+        live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
+            let own = history.images_of_db();
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            for site in [seed as usize % 2, 1] {
+                history.expect(site, "vm disable db", 0).await;
+                history.pass(A_WHILE).await;
+            }
+            history.expect(1, &format!("vm enable db --to {} --wait", cap(0)), 0).await;
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!(history.images_of_db(), own);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_time_that_the_clock_has_shown_twice_is_refused_and_a_far_one_costs_no_tick() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let once = history.a_time().await;
+            history.pass(4 * A_WHILE).await;
+            let twice = date(history.now() + Duration::from_secs(25));
+            history.pass(6 * A_WHILE).await;
+            history.world.nodes[1].clock.set_wall_offset(-180_000);
+            history.pass(2 * A_WHILE).await;
+            history.world.nodes[1].clock.set_wall_offset(3 * 86_400_000);
+            history.pass(A_WHILE).await;
+            history.world.nodes[1].clock.set_wall_offset(0);
+            history.pass(A_WHILE).await;
+            let said = history.expect(0, &format!("vm restore db --before {twice} --yes"), 3).await;
+            assert!(said.contains("twice"), "{said}");
+            history.expect(0, &format!("vm restore db --before {once} --yes"), 0).await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_guest_that_shuts_down_after_its_move_was_given_up_starts_again_unless_a_person_stops_it() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, db) = (history.host_of_db(), history.id(DB));
+            let domain = |history: &History| history.hypervisors().hosts[host].domains[&db].clone();
+            let run = domain(history).run;
+            history.hypervisors().hosts[host].holds_shutdowns = true;
+            history.expect(0, "failover planned db --yes", 0).await;
+            let is_given_up = |history: &History| history.world.state(0).unwrap().departures.is_empty();
+            assert!(history.wait_until(75 * MINUTE, is_given_up).await, "it has no deadline");
+            history.world.kill_agent(host).await;
+            history.world.start_agent(host).await;
+            history.pass(A_WHILE).await;
+            history.hypervisors().hosts[host].holds_shutdowns = false;
+            assert!(
+                history
+                    .wait_until(2 * A_WHILE, |history| domain(history).is_running && domain(history).run != run)
+                    .await
+            );
+
+            history.pass(A_WHILE).await;
+            history.hypervisors().hosts[host].holds_shutdowns = true;
+            history.expect(0, "failover planned db --yes", 0).await;
+            assert!(history.wait_until(A_WHILE, |history| domain(history).shutdown.is_some()).await);
+            history.expect(0, "failover cancel db --yes", 0).await;
+            history.pass(6 * A_WHILE).await;
+            history.type_at(host, "vm stop db", false).await;
+            history.hypervisors().hosts[host].holds_shutdowns = false;
+            history.pass(2 * A_WHILE).await;
+            assert!(!domain(history).is_running);
+        })
+        .await
+    });
+}
