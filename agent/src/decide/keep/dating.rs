@@ -114,6 +114,18 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
     Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
 }
 
+/// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then.
+pub fn refuse_set_aside(state: &State, vm: VmId, time: UnixMillis, point: PointName) -> Result<(), Refusal> {
+    if !state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point) {
+        return Ok(());
+    }
+    let number = point.sequence;
+    let message =
+        format!("point {number} is what a restore has set aside, and no point has the VM's state at {}", Utc(time));
+    let remedy = format!("choose by number with --point; `landfall point list {vm}` shows what there is");
+    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
+}
+
 /// Whether `point` is known to have arrived by `time`.
 pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
     known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, Which};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
@@ -89,6 +90,10 @@ impl Replicas {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
         let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());
         let tick = self.own_tick(replica, &store.trail(), &store.sound_points(), time)?;
+        let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
+        if let Some(point) = point.filter(is_chosen).filter(|point| points.last() != Some(*point)) {
+            dating::refuse_set_aside(&state, vm, time, dating::name_of(point))?;
+        }
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is of {}", Utc(point.taken_at)));
             let message = format!("the VM has no point from before {}{}", Utc(time), oldest.unwrap_or_default());

@@ -92,6 +92,8 @@ struct Vm {
 #[derive(Debug)]
 struct Write {
     at: Duration,
+    /// When a restore last gave it back to its VM. A point from before that rightly lacks it.
+    back_at: Duration,
     may_be_gone: bool,
 }
 
@@ -157,7 +159,7 @@ impl Ledger {
     pub fn wrote(&mut self, vm: usize, host: usize, target: &str, at: Duration) {
         let mut disks = self.disks_on(vm, host).clone();
         disks.entry(target.to_owned()).or_default().insert(self.next_write());
-        self.writes.push(Write { at, may_be_gone: false });
+        self.writes.push(Write { at, back_at: Duration::ZERO, may_be_gone: false });
         self.changed_disks(vm, host, disks, at);
     }
 
@@ -211,9 +213,8 @@ impl Ledger {
 
     /// When the first write was made that `wrote` has and `disks` lack. A disk that is missing as a whole does not count.
     fn first_missing(&self, wrote: &Disks, disks: &Disks) -> Option<Duration> {
-        let of_disk =
-            |(target, content): (&String, &Content)| content_of(wrote, target)?.difference(content).next().copied();
-        disks.iter().filter_map(of_disk).min().map(|number| self.writes[number - 1].at)
+        let lacking = disks.iter().filter_map(|(target, content)| Some(content_of(wrote, target)?.difference(content)));
+        lacking.flatten().map(|number| &self.writes[number - 1]).map(|write| write.at.max(write.back_at)).min()
     }
 
     /// A person has given up these `disks`, such as those of a branch. What a version of the VM has must still be found.

@@ -197,9 +197,12 @@ impl Ledger {
         }
         let mut replaced = None;
         if let Permit::Restore { before } = by {
-            let ended = vm.versions.pop_if(|version| version.runs_on.is_none());
+            let ended = vm.versions.iter().rposition(|version| version.runs_on.is_none() && version.site == place.site);
+            let ended = ended.map(|index| vm.versions.remove(index));
             replaced = ended.map(|version| vm.moments[version.head].disks.clone());
             replaced.iter().try_for_each(|had| vm.judge_restore(had, start, before.is_some()))?;
+            let is_back = |write: &&usize| replaced.iter().flat_map(Disks::values).all(|had| !had.contains(write));
+            disks.values().flatten().filter(is_back).for_each(|write| self.writes[write - 1].back_at = *at);
         }
         let head = vm.add_moment(disks.clone(), *at);
         vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false }, *at);

@@ -55,7 +55,7 @@ impl Ledger {
 
     /// The next write has gone to a disk that is left out. It belongs to no state, and must be kept like any.
     pub fn wrote_unreplicated(&mut self, at: Duration) {
-        self.writes.push(Write { at, may_be_gone: false });
+        self.writes.push(Write { at, back_at: Duration::ZERO, may_be_gone: false });
     }
 
     /// The only storage that had these `writes` is destroyed.

@@ -59,6 +59,23 @@ fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
 }
 
 #[test]
+fn a_time_after_a_restore_does_not_bring_back_what_that_has_set_aside() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(1, "settings set rewind=off", 0).await;
+            history.expect(0, "vm set db --recovery-points 0", 0).await;
+            history.expect(0, "point create db", 0).await;
+            let clean = history.a_time().await;
+            history.expect(0, &format!("vm restore db --before {clean} --yes"), 0).await;
+            let after = history.a_time().await;
+            let said = history.expect(0, &format!("vm restore db --before {after} --yes"), 3).await;
+            assert!(said.contains("set aside"), "{said}");
+        })
+        .await
+    });
+}
+
+#[test]
 fn a_vm_that_is_failed_over_goes_back_by_the_same_command() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
