@@ -45,6 +45,7 @@ mod snapshots;
 mod stage;
 mod states;
 mod trap;
+mod trials;
 mod volumes;
 mod whole_site;
 mod writing;

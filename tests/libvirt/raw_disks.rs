@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::sim::SeededRandom;
@@ -9,11 +10,12 @@ use landfall_kit::volume::Volume;
 use landfall_kit::{rounds, seed};
 use serde_json::Value;
 
+use crate::guest::System;
 use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
-use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, reading, replicated, sent_by, shows};
+use crate::site::{Host, Site, outcome};
+use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, mail, reading, replicated, sent_by, shows};
 use crate::trap::{Trap, Victim};
 use crate::whole_site::{sites, typed, until};
 
@@ -243,14 +245,7 @@ fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order()
     };
     let in_order = |_: &mut Oracle| _ = host.virsh(&["destroy", MAIL, "--graceful"]);
     let killed = |_: &mut Oracle| host.kill_qemu(MAIL);
-    // As when the scratch folder is full, or somebody wants the VM for a migration.
-    let aborted = |oracle: &mut Oracle| {
-        host.virsh(&["domjobabort", MAIL]);
-        eventually(LONG, "the job to end", || host.virsh(&["domjobinfo", MAIL]).contains("None"));
-        oracle.write(&machine, "vdb");
-        in_order(oracle);
-    };
-    let endings: [(&str, Ending<'_>); 3] = [("in order", &in_order), ("killed", &killed), ("aborted", &aborted)];
+    let endings: [(&str, Ending<'_>); 2] = [("in order", &in_order), ("killed", &killed)];
     for (how, end) in endings {
         let before = shut_down(&mut oracle, &["vm", "stop", MAIL], end);
         oracle.arrives(&r, how);
@@ -271,6 +266,25 @@ fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order()
 }
 
 #[test]
+fn a_guest_with_an_agent_shuts_down_without_libvirts_wait_and_its_disks_are_not_read() {
+    let test = "the shutdown of a guest with an agent";
+    let Some(system) = System::made(test) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    outcome(Command::new("mkfs.ext4").arg(site.shared(MAIL).join("files.raw")).arg("16M")).unwrap();
+    let (_machine, p1) = (mail(&site, host, &system), p.first());
+    replicated(&r, &p);
+    eventually(LONG, "the guest's agent", || host.try_virsh(&["guestinfo", MAIL, "--os"]));
+    shows(p1, "a tracked raw disk", |shown| reading(shown, "vdc").is_some_and(|(is_tracked, _)| is_tracked));
+    let before = read_whole(p1);
+    p1.cli(["vm", "stop", MAIL]);
+    goes_on(r.first());
+    assert_eq!(read_whole(p1), before);
+    let log = fs::read_to_string(host.folder().join("libvirtd.log")).unwrap();
+    assert!(!log.contains("Cannot start job"), "{log}");
+}
+
+#[test]
 fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_shutdown() {
     let test = "a full scratch folder in a planned failover";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -288,11 +302,9 @@ fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_sh
         scope.spawn(|| p.first().cli(["failover", "planned", MAIL, "--yes", "--wait"]));
         let _trap = trap.sprung();
         DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
-        assert!(host.virsh(&["domjobinfo", MAIL]).contains("Backup"));
+        assert!(host.virsh(&["domjobinfo", MAIL]).contains("None"), "libvirt would wait 30 s for a job of its own");
         let fill = "mount -o remount,size=32M \"$0\" && ! cat /dev/zero >\"$0/filler\"";
         host.run("/bin/sh", &["-c", fill, path(&scratch)]);
-        eventually(LONG, "the job to be given up", || host.virsh(&["domjobinfo", MAIL]).contains("None"));
-        // No scratch file names these.
         DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
         host.virsh(&["destroy", MAIL, "--graceful"]);
     });

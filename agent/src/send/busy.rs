@@ -7,6 +7,8 @@ use landfall_proto::{Code, Refusal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::decide::send::patience::lasting;
+
 /// The pause between two requests for a busy VM.
 pub(super) const PAUSE: Duration = Duration::from_secs(2);
 /// How many requests are made: for an hour.
@@ -31,7 +33,7 @@ impl BusyWait {
         for pauses in 0..TRIES {
             match ask().await {
                 Err(refusal) if is_busy(&refusal) && PAUSE * pauses < self.quiet => {}
-                Err(refusal) if is_busy(&refusal) => self.figures.send_modify(|figures| figures.fault = Some(refusal)),
+                Err(refusal) if is_busy(&refusal) => self.figures.send_modify(|figures| figures.fault = Some(lasting(refusal))),
                 answer => {
                     self.figures.send_if_modified(|figures| figures.fault.take_if(|fault| is_busy(fault)).is_some());
                     return answer;

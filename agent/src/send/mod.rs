@@ -70,6 +70,7 @@ use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
 use crate::send::record::Record;
+use crate::decide::send::patience::lasting;
 use crate::send::session::{Meter, Session, Trouble};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
@@ -228,6 +229,7 @@ impl Sender {
     async fn one_cycle(&mut self, line: &mut SenderState) {
         let mut failures = 0;
         let mut redirects = 0;
+        let mut logged = None;
         let began = self.node.outside.clock.now();
         let before = self.tally.traffic();
         loop {
@@ -245,7 +247,9 @@ impl Sender {
             };
             line.session = None;
             self.tally.save(&self.sender_folder.folder).await;
-            self.log_failure(&trouble.refusal(), failures);
+            if logged.replace(trouble.refusal()) != Some(trouble.refusal()) {
+                tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", trouble.refusal());
+            }
             match trouble {
                 Trouble::Moved(to) if redirects < REDIRECTS => {
                     redirects += 1;
@@ -275,7 +279,7 @@ impl Sender {
             if again.ask_cap && !held {
                 line.at = None;
             }
-            let fault = trouble.refusal();
+            let fault = if is_early { trouble.refusal() } else { lasting(trouble.refusal()) };
             self.figures.send_modify(|figures| {
                 figures.activity = Activity::Retrying.word().to_owned();
                 figures.fault = Some(fault);
@@ -294,13 +298,6 @@ impl Sender {
                 let message = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
-        }
-    }
-
-    /// Logs a fault once, however often it recurs.
-    fn log_failure(&self, fault: &Refusal, failures: u32) {
-        if self.figures.borrow().fault.as_ref() != Some(fault) {
-            tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {fault}");
         }
     }
 

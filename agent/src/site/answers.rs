@@ -134,6 +134,9 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         SiteRequest::Unexempt(_, count) => {
             (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(Form, from.clone(), count))
         }
+        SiteRequest::HasRules(_, has) => {
+            (site.has_rules.get(from) != Some(&has)).then(|| SiteChange::HasRules(Form, from.clone(), has))
+        }
         SiteRequest::Provenances(_, mut all) => {
             all.retain(|said| state.is_new_provenance(from, said));
             (!all.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), all))

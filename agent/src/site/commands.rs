@@ -199,6 +199,9 @@ pub async fn begin(
     } else {
         let mut plan = starting::plan(parts, run, &selection, overcommit).await;
         plan.blockers.extend(started_too_late(parts, &state, &plan.run).await);
+        if check && goal == Goal::Failover {
+            plan.notes.extend(starting::adaptations(parts, &state, &plan.run).await);
+        }
         plan
     };
     if check {

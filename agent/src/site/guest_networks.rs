@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{GuestNetwork, Readdressing, SiteChange};
+use landfall_proto::model::{GuestNetwork, Primary, Readdressing, SiteChange};
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
 
@@ -24,6 +24,8 @@ struct Asked {
     /// Since the last answer that was news. It is asked ever more rarely, and at least hourly.
     count: u32,
     silences: u32,
+    /// Whether it has told its addresses in this run.
+    has_told: bool,
 }
 
 /// Asks the guests of the VMs that this node sends.
@@ -44,8 +46,11 @@ pub(super) async fn learn(node: &Node) {
         };
         let mut before = std::mem::take(&mut asked);
         for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
-            let mut one = before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0 });
-            if one.due <= Instant::now() {
+            let mut one = before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
+            // A rule may be set at night, so each guest is asked once.
+            let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
+            let is_settled = one.has_told && state.primaries.get(&run.0).is_some_and(has_no_rules);
+            if one.due <= Instant::now() && !is_settled {
                 ask(node, run.0, &mut one).await;
                 one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
                 one.count += 1;
@@ -59,6 +64,7 @@ async fn ask(node: &Node, vm: VmId, asked: &mut Asked) -> Option<()> {
     let found = node.vms.service().ok()?.guest_network(vm).await.ok()??;
     let state = node.state();
     let known = state.site.guest_networks.get(&vm);
+    asked.has_told |= !found.adapters.is_empty();
     let is_silent =
         found.adapters.is_empty() && matches!(found.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
     asked.silences = if is_silent { asked.silences.saturating_add(1) } else { 0 };

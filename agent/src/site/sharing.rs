@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{Fqdn, VmId, VmName};
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
 use landfall_store::State;
@@ -41,6 +41,9 @@ async fn count_unprotected(node: &Node) -> Unprotected {
     names.truncate(fits(&names));
     Unprotected { names, unexempt: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
+
+/// The first level at which a site is told whether its peer has rules of subnets.
+const RULES_TOLD_SINCE: Level = Level(6);
 
 /// Commits which VMs no node has any more. While a node is silent, nothing changes.
 async fn record_gone(node: &Node, state: &State) {
@@ -79,6 +82,10 @@ fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteReques
         news.extend(in_parts(provenances, |some| SiteRequest::Provenances(Form, some)));
         let guests = sent().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
         news.extend(in_parts(guests, |some| SiteRequest::GuestNetworks(Form, some)));
+    }
+    let receives = state.replicas.values().any(|replica| replica.primary == *peer);
+    if receives && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= RULES_TOLD_SINCE) {
+        news.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
     }
     news.extend(in_parts(plans, SiteRequest::Plans).chain(in_parts(proofs, SiteRequest::Proofs)));
     news

@@ -55,14 +55,15 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
+    let home = parts.failover.home_signs(vm);
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),
         is_sent: has_point && not_sending.is_none(),
         // A restore waits for its sender itself, and words what holds that up.
-        fault: unaddressed.or(figures.fault).or(not_sending.filter(|_| run.goal != Goal::Restore)),
+        fault: unaddressed.or(home.fault.clone()).or(figures.fault).or(not_sending.filter(|_| run.goal != Goal::Restore)),
         guest,
-        ..parts.failover.home_signs(vm)
+        ..home
     }
 }
 

@@ -25,6 +25,7 @@ use crate::decide::site::run::repeating::{EXCEPTED, NO_MEMORY, may_go_back};
 use crate::decide::vms::verb::runs_from_later;
 use crate::node::{heard, question, sight};
 use crate::vms::actions::{failover, rewinding};
+use crate::failover::running::rehearsal;
 use crate::vms::parts::Parts;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
@@ -162,6 +163,15 @@ pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, ove
         });
     }
     plan
+}
+
+/// What the hosts would change in the VMs of `run`.
+pub(super) async fn adaptations(parts: &Parts, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+    let of_vm = async |replica: &Replica| {
+        let notes = rehearsal::here(&parts.node, replica).await.into_iter();
+        notes.map(|note| (replica.vm.id, note)).collect::<Vec<_>>()
+    };
+    in_turns(run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).map(of_vm).collect()).await.concat()
 }
 
 /// Keeps as many `rows` as a run takes, and says so: at night a part is better than a refusal.

@@ -102,6 +102,9 @@ impl Note {
             "trail_damaged",
             "start_overdue",
             "points_overwritten",
+            "not_tried",
+            "guest_agent_lost",
+            "no_generation_id",
         ];
         self.vm == Self::HOST || FINDINGS.contains(&self.code.as_str())
     }

@@ -55,6 +55,8 @@ pub enum SiteRequest {
     GuestNetworks(Form<5>, Vec<(VmId, GuestNetwork)>),
     /// About the past of this VM of ours.
     Rewind(Form<5>, VmId, RewindRequest),
+    /// Whether we have rules of subnets for your VMs.
+    HasRules(Form<6>, bool),
 }
 
 /// A run as it would begin, with what a person should know before.

@@ -384,4 +384,6 @@ pub enum SiteChange {
     Settle(Form<6>, VmId, PromotionId),
     /// The half written images of this VM are whole again, or an operator gives them up.
     Unbar(Form<6>, VmId),
+    /// Whether this peer has rules of subnets for the VMs of this site.
+    HasRules(Form<6>, Fqdn, bool),
 }

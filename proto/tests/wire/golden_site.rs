@@ -115,6 +115,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::Owe(Form, MemberId::from_number(3), vm(), promotion_id()),
         SiteChange::Settle(Form, vm(), promotion_id()),
         SiteChange::Unbar(Form, vm()),
+        SiteChange::HasRules(Form, run().peer, true),
     ]
 }
 
@@ -176,7 +177,7 @@ fn history_steps() -> [HistoryStep; 11] {
     ]
 }
 
-fn site_requests() -> [SiteRequest; 16] {
+fn site_requests() -> [SiteRequest; 17] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -194,6 +195,7 @@ fn site_requests() -> [SiteRequest; 16] {
         SiteRequest::Stuck(Form, vec![vm()]),
         SiteRequest::GuestNetworks(Form, guest_networks()),
         SiteRequest::Rewind(Form, vm(), RewindRequest::Make(Which::Number(5))),
+        SiteRequest::HasRules(Form, true),
     ]
 }
 

@@ -78,6 +78,8 @@ pub struct SiteState {
     pub debts: Table<VmId, Debt>,
     /// The VMs whose images a restore has begun to write, whatever has become of its run.
     pub half_restored: Table<VmId, ()>,
+    /// Whether each peer has rules of subnets for the VMs of this site. A peer below level 6 does not say.
+    pub has_rules: Table<Fqdn, bool>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -121,6 +123,7 @@ pub(super) enum SiteRow {
     Stays(Form<6>, VmId, Vec<Stay>),
     Debt(Form<6>, VmId, Debt),
     HalfRestored(Form<6>, VmId),
+    HasRules(Form<6>, Fqdn, bool),
 }
 
 impl SiteState {
@@ -164,6 +167,7 @@ impl SiteState {
             .chain(self.stays.iter().map(|(vm, all)| SiteRow::Stays(Form, *vm, all.clone())))
             .chain(self.debts.iter().map(|(vm, debt)| SiteRow::Debt(Form, *vm, *debt)))
             .chain(self.half_restored.keys().map(|vm| SiteRow::HalfRestored(Form, *vm)))
+            .chain(self.has_rules.iter().map(|(peer, has)| SiteRow::HasRules(Form, peer.clone(), *has)))
     }
 
     pub(super) fn take_row(&mut self, row: SiteRow) {
@@ -197,6 +201,7 @@ impl SiteState {
             SiteRow::Stays(_, vm, stays) => self.stays.put(vm, stays),
             SiteRow::Debt(_, vm, debt) => self.debts.put(vm, debt),
             SiteRow::HalfRestored(_, vm) => self.half_restored.put(vm, ()),
+            SiteRow::HasRules(_, peer, has) => self.has_rules.put(peer, has),
         }
     }
 
@@ -290,6 +295,10 @@ impl State {
             SiteChange::Unexempt(_, from, count) => {
                 self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
                 self.site.unexempt.put(from.clone(), *count);
+            }
+            SiteChange::HasRules(_, from, has) => {
+                self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
+                self.site.has_rules.put(from.clone(), *has);
             }
             SiteChange::GuestNetworks(_, site, all) => self.learn_guest_networks(site, all),
             SiteChange::AddRule(_, rule, servers) => return self.add_rule_with(rule, servers),

@@ -223,7 +223,8 @@ impl<'a> Pacemaker<'a> {
             let own = own.collect::<String>();
             let is_placed = match host {
                 Some(host) => {
-                    own.contains(" role=\"Started\" target_role=\"Started\"")
+                    own.contains(" role=\"Started\"")
+                        && !own.contains("target_role=\"Stopped\"")
                         && own.contains(&format!("name=\"{host}\""))
                 }
                 None => own.contains(" role=\"Stopped\" target_role=\"Stopped\""),

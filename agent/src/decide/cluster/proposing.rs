@@ -169,7 +169,7 @@ mod tests {
         Site.BeginPart any   Site.Gone any        Site.Transient sender  Site.Unexempt any  Site.Provenances any
         Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
         Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
-        Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any
+        Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
     ";
 
     /// The messages of a file of golden bytes.

@@ -1,9 +1,13 @@
 //! How much a primary may still store on a node: by its quota, by what other primaries need, and by the reserve.
 
-use landfall_proto::id::{Fqdn, NodeName};
+use landfall_proto::id::NodeName;
+use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 
 use super::reserve::FREE_ROOM;
+
+/// What helps a VM that keeps no older points.
+const ENLARGE: &str = "enlarge the storage; `landfall storage list` shows what else takes its room";
 
 /// What stays free for the next change set of each replica of other primaries.
 const KEPT_FOR_EACH: u64 = 256 << 20;
@@ -55,8 +59,10 @@ pub fn size(bytes: u64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
-/// Why the replication of a VM of `primary` to the cluster `here` waits. Both sites show it.
-pub fn refusal(primary: &Fqdn, here: &str, room: &Room) -> Refusal {
+/// Why the replication of `replica` to the cluster `here` waits, whose changes have `needed` more room. Both sites show it.
+pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refusal {
+    let primary = &replica.primary;
+    let lack = format!("they need at least {}, and {} are free for them", size(needed), size(room.bytes));
     let Room { node, taken, .. } = room;
     let fewer = "keep fewer points (`landfall vm set VM --recovery-points N`)";
     let (code, why, remedy) = match room.limit {
@@ -73,15 +79,16 @@ pub fn refusal(primary: &Fqdn, here: &str, room: &Room) -> Refusal {
         // A fault of the disk, so that a node with more room takes the replica over.
         Limit::Reserve(reserve) => {
             let message = format!(
-                "the storage of {node} at {here} is too full for the next changes: its last {} are reserved for failovers",
+                "the storage of {node} at {here} is too full for the next changes: its last {} are reserved for failovers; {lack}",
                 size(reserve)
             );
+            let free_room = if replica.recovery_points == 0 { ENLARGE } else { FREE_ROOM };
             return Refusal::new(Class::Failed, Code::DiskFull.word(), message)
                 .field("failover_reserve")
-                .remedy(format!("at {here}, {FREE_ROOM}; replication then continues automatically"));
+                .remedy(format!("at {here}, {free_room}; replication then continues automatically"));
         }
     };
-    let message = format!("the replicas of {primary} take {} on {node} at {here}, and {why}", size(*taken));
+    let message = format!("the replicas of {primary} take {} on {node} at {here}, and {why}; {lack}", size(*taken));
     Refusal::new(Class::Failed, code, message)
         .remedy(format!("{remedy}, or {fewer}; replication then continues automatically"))
 }

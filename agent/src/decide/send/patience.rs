@@ -36,9 +36,27 @@ impl Patience {
     }
 }
 
+/// A fault that has kept a VM without a point for some intervals. It must not say any more that no action is needed.
+pub fn lasting(fault: Refusal) -> Refusal {
+    let Some(rest) = fault.remedy.as_deref().and_then(|remedy| remedy.strip_prefix("no action is needed")) else {
+        return fault;
+    };
+    let look = rest.split_once("; ").map_or("`landfall doctor` and `journalctl -u landfall` show more", |(_, look)| look);
+    let remedy = format!("it is tried again, but no point is made meanwhile; {look}");
+    fault.remedy(remedy)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_that_lasts_names_what_to_look_at() {
+        let remedy = |text| lasting(Refusal::new(Class::Failed, "vm_busy", "busy").remedy(text)).remedy.unwrap();
+        assert!(remedy("no action is needed: it ends; `virsh domjobinfo VM` shows it").ends_with("meanwhile; `virsh domjobinfo VM` shows it"));
+        assert!(remedy("no action is needed: it is tried again").contains("`landfall doctor`"));
+        assert_eq!(remedy("end the job"), "end the job");
+    }
 
     #[test]
     fn only_an_expiry_makes_the_next_hold_longer_and_names_the_time() {

@@ -70,7 +70,7 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
             format!("the VM stood still for {}.{} s while its last changes were captured", seconds / 10, seconds % 10);
         reasons.warning("stood_still", message, command);
         let remedy = "put its images on a file system with reflinks (XFS, btrfs): they are then cloned in a moment";
-        reasons.mended_by(Some(remedy.to_owned()));
+        reasons.mended_by((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
     }
 }
 

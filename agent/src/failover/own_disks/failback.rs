@@ -98,6 +98,12 @@ impl Failover {
     async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        // Home could not judge the VM before its replication was reversed. It still runs at the other site now.
+        if self.node.state().vm(vm).promotion.is_none() {
+            let obstacle = self.look_for_program(replica).await?;
+            self.change_home(vm, |home| home.signs.fault.clone_from(&obstacle));
+            obstacle.map_or(Ok(()), Err)?;
+        }
         let written = match self.refuse_moving_in(replica).await {
             Ok(()) => self.write_home(replica, &Pass::Ahead).await,
             Err(why) => Err(Unwritten::Refused(why)),

@@ -88,7 +88,7 @@ impl Failover {
     }
 
     /// Why the VM's program cannot be started here; `Err` if the VM service does not answer.
-    async fn look_for_program(&self, replica: &Replica) -> Result<Option<Refusal>, Refusal> {
+    pub(in crate::failover) async fn look_for_program(&self, replica: &Replica) -> Result<Option<Refusal>, Refusal> {
         let (service, command) = (self.node.vms.service()?, &replica.vm.launch.command);
         if command.is_empty() {
             return Ok(None);

@@ -105,7 +105,7 @@ impl Receiver {
                     Begun::Staging(0) => passing.begin(&store, &set),
                     Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),
                 }
-                meter.restart(store.partly_staged_bytes().unwrap_or_default());
+                meter.restart(store.partly_staged_bytes().unwrap_or_default(), store.growth_by(&set));
                 Ok(Some(DataAnswer::Go))
             }
             DataRequest::Extent(extent) => {
@@ -130,7 +130,7 @@ impl Receiver {
                 store.finish(epochs, extents)?;
                 let (of, own) = ((*vm, epochs.assignment), begun.elapsed());
                 let point = self.complete(of, &mut store, passing, own, &|| self.check(admitted, false))?;
-                meter.restart(0);
+                meter.restart(0, None);
                 let confirmed = wait(self.confirmed.ensure(&self.node));
                 Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
             }

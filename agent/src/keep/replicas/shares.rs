@@ -61,8 +61,10 @@ impl Shares {
 pub(crate) struct Meter {
     replicas: Replicas,
     vm: VmId,
-    /// The bytes of the present change set in the log. They take as much again when it is applied.
+    /// The bytes of the present change set in the log. 
     staged: u64,
+    /// Applying them takes as much again, but no more than this.
+    growth_most: u64,
     /// The room that is reserved and not used.
     left: u64,
     /// What this session has added to the reservation of its replica.
@@ -71,13 +73,20 @@ pub(crate) struct Meter {
 
 impl Meter {
     pub(crate) fn new(replicas: Replicas, vm: VmId) -> Self {
-        Self { replicas, vm, staged: 0, left: 0, reserved: 0 }
+        Self { replicas, vm, staged: 0, growth_most: u64::MAX, left: 0, reserved: 0 }
     }
 
     /// Begins a change set, of which `staged` bytes are here already; or ends one, with 0.
-    pub(crate) fn restart(&mut self, staged: u64) {
-        (self.staged, self.left) = (staged, 0);
-        self.reserve(staged);
+    pub(crate) fn restart(&mut self, staged: u64, growth_most: Option<u64>) {
+        self.staged = staged;
+        self.growth_most = growth_most.unwrap_or(u64::MAX);
+        self.left = 0;
+        self.reserve(self.growth());
+    }
+
+    /// What applying the staged bytes will take.
+    fn growth(&self) -> u64 {
+        self.staged.min(self.growth_most)
     }
 
     /// Takes room for `bytes` of a first copy.
@@ -87,14 +96,14 @@ impl Meter {
 
     /// Takes room for `bytes` of a change set. After a refusal the caller drops what is staged.
     pub(crate) fn stage(&mut self, bytes: u64) -> Result<(), Refusal> {
-        self.take(bytes * 2)?;
+        self.take(bytes + bytes.min(self.growth_most - self.growth()))?;
         self.staged += bytes;
         Ok(())
     }
 
     fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
         if bytes > self.left {
-            self.reserve(self.staged);
+            self.reserve(self.growth());
             if let Some(replica) = self.replicas.node.state().replicas.get(&self.vm) {
                 self.replicas.give_way(replica, |_| bytes);
             }
@@ -103,7 +112,7 @@ impl Meter {
                 Some(room) if room.bytes >= bytes => (room.bytes / STEP_PART).min(STEP_MOST),
                 Some(room) => {
                     // As it will be without this change set.
-                    let staged = self.staged * 2;
+                    let staged = self.staged + self.growth();
                     let room = Room { bytes: room.bytes + staged, taken: room.taken.saturating_sub(staged), ..room };
                     // The log's own bytes are freed too, and must not look like new room.
                     let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_PART);
@@ -111,7 +120,7 @@ impl Meter {
                 }
             };
             self.left = step.max(bytes);
-            self.reserve(self.staged + self.left);
+            self.reserve(self.growth() + self.left);
         }
         self.left -= bytes;
         Ok(())
@@ -143,22 +152,22 @@ impl Replicas {
             self.shares.forget(vm);
             return Ok(());
         };
-        let refusal = self.no_room(vm, &room);
+        let refusal = self.no_room(vm, lack.needed, &room);
         self.shares.waiting.lock().insert(vm, Lack { refusal: refusal.clone(), ..lack });
         Err(refusal)
     }
 
     fn record_lack(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
-        let (since, refusal) = (self.node.outside.clock.now(), self.no_room(vm, room));
+        let (since, refusal) = (self.node.outside.clock.now(), self.no_room(vm, needed, room));
         self.shares.waiting.lock().insert(vm, Lack { needed, since, refusal: refusal.clone() });
         self.node.events.record(Happening::warning("replica_waits", refusal.to_string()).vm(vm).node(&self.node.name));
         refusal
     }
 
-    fn no_room(&self, vm: VmId, room: &Room) -> Refusal {
+    fn no_room(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
         let state = self.node.state();
         match state.replicas.get(&vm).zip(state.cap()) {
-            Some((replica, here)) => share::refusal(&replica.primary, here.as_str(), room),
+            Some((replica, here)) => share::refusal(replica, here.as_str(), needed, room),
             None => Refusal::not_found("replica", &vm.to_string()),
         }
     }
@@ -215,7 +224,7 @@ impl Replicas {
             return Ok(());
         }
         self.give_way(replica, |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 });
-        lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, &room)))
+        lack().map_or(Ok(()), |room| Err(self.no_room(replica.vm.id, bytes, &room)))
     }
 
     /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.

@@ -21,6 +21,7 @@ use landfall_api::shapes::failover::FailoverPlan;
 use landfall_vm::instant::Note;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
+use landfall_vm::service::PACEMAKER_GROUP;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
 const NOTES_DEADLINE: Duration = Duration::from_secs(10);
@@ -91,6 +92,7 @@ pub(crate) async fn prepare_there(
         None => {}
     }
     plan.warnings.extend(silence);
+    plan.warnings.extend(notes.iter().filter(|note| note.code == PACEMAKER_GROUP).map(|note| note.message.clone()));
     blockers.extend(obstacles(&primary.vm, notes));
     plan.warnings.extend(super::network::way_home(state, vm));
     match there {

@@ -19,6 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::daemon::guard::Armed;
+use super::daemon::shells::kill_group;
 use super::daemon::virsh::ASK;
 use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
@@ -215,7 +216,8 @@ impl Catalog {
                 }
                 *self.watched.lock() = None;
                 self.endings.forget_all();
-                _ = child.kill().await;
+                kill_group(&child);
+                _ = child.wait().await;
                 host.guard.disarm(&armed);
             }
             tokio::time::sleep(POLL_EVERY).await;

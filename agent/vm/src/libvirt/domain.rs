@@ -18,7 +18,7 @@ use crate::site::VmResources;
 use crate::xml::{child, content};
 
 /// The name of the channel of QEMU's guest agent.
-const AGENT: &str = "org.qemu.guest_agent.0";
+pub(super) const AGENT: &str = "org.qemu.guest_agent.0";
 
 /// A VM as libvirt describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub(super) struct Domain {
     pub bound: Vec<String>,
     /// Whether it has memory whose content outlives it.
     pub nvdimm: bool,
+    /// Whether it is set up for Windows, and has no `<genid>`.
+    pub lacks_generation: bool,
     /// What it takes of its host.
     pub resources: VmResources,
     /// Whether it has a channel for QEMU's guest agent.
@@ -49,6 +51,12 @@ pub(super) struct Domain {
     pub cables: Vec<(String, u16)>,
     /// The instants that are remembered.
     pub marks: Vec<Recorded>,
+}
+
+/// virt-manager names the guest's system, and gives only Windows enlightenments.
+fn is_for_windows(root: Node<'_, '_>) -> bool {
+    let names_it = |node: Node<'_, '_>| node.attribute("id").is_some_and(|id| id.contains("microsoft.com/win"));
+    root.descendants().any(|node| names_it(node) || (node.has_tag_name("hyperv") && node.has_children()))
 }
 
 impl Domain {
@@ -88,6 +96,7 @@ impl Domain {
             adapters: of_kind("interface").enumerate().map(|(number, node)| adapter(number, node, &given)).collect(),
             bound: devices.iter().copied().filter_map(bound).collect(),
             nvdimm: of_kind("memory").any(|node| node.attribute("model") == Some("nvdimm")),
+            lacks_generation: is_for_windows(root) && child(root, "genid").is_none(),
             marks: marks::read(root),
         })
     }

@@ -17,6 +17,7 @@ use super::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use super::disks::image::{self, DiskImage};
 use super::disks::sizes::Sizes;
 use super::domain::{Disk, Domain, Source};
+use super::guests::agent_starts::AgentStarts;
 use super::machine::Description;
 use super::reading::scratch::Scratch;
 use super::tracking::checkpoints;
@@ -50,6 +51,8 @@ pub(super) struct Host {
     pub uses_monitor: bool,
     /// What VMs have written last before they were shut down.
     pub last_writes: LastWrites,
+    /// The guest agents that have yet to start.
+    pub agents: AgentStarts,
     /// The sizes of indirect disks.
     pub sizes: Sizes,
     /// Time.
@@ -178,7 +181,12 @@ impl Host {
             found
         };
         match timeout(INSPECT_SLOW, aside(inspect)).await {
-            Ok(Ok(found)) => found,
+            Ok(Ok(mut found)) => {
+                for disk in found.iter_mut().flatten() {
+                    self.size_as_in_use(domain, disk).await;
+                }
+                found
+            }
             Ok(Err(_)) | Err(_) => {
                 let message = format!("the images of VM {} do not answer", domain.name);
                 let refusal = Refusal::new(Class::Failed, "image_unusable", message).field("disk");

@@ -9,6 +9,8 @@ use landfall_proto::id::VmId;
 
 use super::daemon::virsh::ASK;
 use super::host::{Host, field};
+use super::replicas::definition::clock;
+use super::replicas::offers::time_zone;
 use super::replicas::definition::files::{self, Kind, is_medium};
 use super::replicas::definition::running::match_running;
 use super::replicas::definition::tree::Element;
@@ -44,6 +46,20 @@ impl Description {
     /// The VM as it would start next.
     pub(super) fn stored(&self) -> &str {
         &self.stored
+    }
+
+    /// Why the VM is busy, if one of its disks is being copied or committed. Such a job does not end by itself.
+    pub(super) fn block_job(&self, vm: VmId) -> Option<Refusal> {
+        let domain = Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
+        let disk = domain.all("devices/disk").into_iter().find(|disk| disk.child("mirror").is_some())?;
+        let target = disk.of_child("target", "dev")?;
+        let (state, first) = match disk.of_child("mirror", "ready") {
+            Some(_) => ("is ready, and waits to be ended", "end it"),
+            None => ("is under way", "once it is ready, end it"),
+        };
+        let message = format!("the VM is busy: a block job of its disk {target} {state}");
+        let remedy = format!("{first}: `virsh blockjob {vm} {target} --pivot`, or with --abort to keep the present image");
+        Some(Refusal::new(landfall_proto::Class::Failed, "vm_busy", message).field("vm").remedy(remedy))
     }
 
     /// Out of what a plain `dumpxml` prints, that XML, and what `dominfo` prints.
@@ -100,11 +116,15 @@ impl Host {
             durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;
             // Files are read by the paths of this host's domain: those in the definition may be another site's choice.
             let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
+            let zone = clock::zone_of(&domain, time_zone(Path::new("/")));
             let labels = write_boot(&boot, domain, &machine)?;
             if fs::read_to_string(&carried).unwrap_or_default() != labels {
                 fs::write(&carried, labels).map_err(|error| unreadable(&carried.display().to_string(), &error))?;
             }
             origin.restore(&mut machine)?;
+            if let Some(zone) = zone.filter(|_| machine.files.len() < machine_disk::FILES_MAX) {
+                machine.files.insert(clock::TIME_ZONE.to_owned(), zone.into_bytes());
+            }
             machine_disk::write(&path, &machine)
         })
         .await?;

@@ -47,5 +47,10 @@ pub(super) fn of(known: &Entry) -> Vec<Note> {
         );
         note("volume_at_rest", message, format!("after such a write, run `landfall vm resync {}`", domain.id))
     });
-    bound.chain(snapshots).chain(whole).chain(resting).collect()
+    let generation = (domain.lacks_generation && !domain.marks.is_empty()).then(|| {
+        let message = "it has no <genid>, so Windows does not learn that a failover or a restore has set it back: a domain \
+                       controller then damages its directory";
+        note("no_generation_id", message.to_owned(), format!("add <genid/> with `virsh edit {}`, and start it anew", domain.id))
+    });
+    bound.chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
 }

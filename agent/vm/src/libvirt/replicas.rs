@@ -14,11 +14,13 @@ pub(super) mod addresses;
 mod archive;
 pub mod boot_disk;
 pub mod definition;
-mod domains;
+pub(super) mod domains;
 mod homecoming;
 pub(super) mod hook;
 pub mod host;
 pub mod machine_disk;
+pub mod networks;
+pub mod offers;
 pub(super) mod origin;
 mod rehearsal;
 mod replica_xml;
@@ -28,6 +30,7 @@ pub(super) mod run_files;
 mod snapshots;
 #[cfg(test)]
 mod test_node;
+mod trial;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -79,6 +82,7 @@ pub struct Replicas {
     usual: OnceCell<Host>,
     /// The replicas that could run here.
     rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
+    trials: trial::Trials,
     /// How long a failed-over VM may take to shut down.
     patience: Duration,
 }
@@ -94,6 +98,7 @@ impl Replicas {
     /// `folder` and the replicas by the same paths.
     pub fn rooted(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>, root: PathBuf) -> Self {
         Self {
+            trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
             domains: Domains { virsh, folder: folder.join("descriptions") },
             hook: Hook::new(&root, folder.join(LOCKS)),
             folder,

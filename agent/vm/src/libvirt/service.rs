@@ -177,6 +177,7 @@ impl Inner {
             domains,
             uses_monitor,
             last_writes: LastWrites::default(),
+            agents: Default::default(),
             sizes: Default::default(),
             clock: clock.clone(),
         });
@@ -311,6 +312,7 @@ impl VmService for Libvirt {
         Ok(own
             .chain(obstacles)
             .chain(self.inner.addressing.notes())
+            .chain(self.inner.host.agents.notes())
             .chain(self.inner.replicas.notes().await?)
             .collect())
     }
@@ -328,7 +330,11 @@ impl VmService for Libvirt {
     }
 
     async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
-        Ok(signs::ask(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain, asked).await)
+        let known = self.inner.catalog.get(vm)?;
+        if known.domain.has_agent && known.domain.role != VmRole::Test && !asked.addresses && asked.screenshot.is_none() {
+            self.inner.host.agents.awaited(vm, known.domain.run);
+        }
+        Ok(signs::ask(&self.inner.host.virsh, &known.domain, asked).await)
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {

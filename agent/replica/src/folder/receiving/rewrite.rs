@@ -4,6 +4,9 @@
 //! room is reserved first, a marker is made durable, and readers are refused while it exists. After a crash the same
 //! extents are written again, which gives the same bytes.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use landfall_proto::Refusal;
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::planted::{self, Bug};
@@ -20,14 +23,21 @@ use crate::image::durable;
 /// What stays free beside the changed bytes: a file system that copies on write cannot reserve room, and says it does.
 const SLACK_BYTES: u64 = 1 << 20;
 
+/// A base's tables, and the hashes of its disk, take less than this part of the disk's size.
+const TABLES_PART: u64 = 64;
+/// What `statfs(2)` calls ext4, XFS and tmpfs.
+const IN_PLACE: [u64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
+
+/// Whether the file system of `folder` needs no new block for one that is overwritten.
+fn overwrites_in_place(folder: &Path) -> bool {
+    rustix::fs::statfs(folder).is_ok_and(|found| IN_PLACE.contains(&(found.f_type as u64)))
+}
+
 impl ReplicaStore {
     /// Decides whether `set` overwrites the bases, and makes that durable. A rewrite that has begun goes on.
     pub(super) fn begin_rewrite(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
-            if !self.overwritten.is_empty() {
-                return Ok(());
-            }
             let Some(bases) = self.bases_to_rewrite(set, digest)? else { return Ok(()) };
             if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve(*disk, entry, digest)) {
                 tracing::debug!(vm = %self.manifest.vm, %refusal, "the change set gets an overlay");
@@ -67,9 +77,27 @@ impl ReplicaStore {
 
     /// The changed disks by their number in `set`, if each is a base that nobody else needs.
     fn bases_to_rewrite(&self, set: &ChangeSet, digest: &Digest) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
+        let Some(bases) = self.rewritable(set)? else { return Ok(None) };
+        let folder = self.layout().folder();
+        let copied = if overwrites_in_place(folder) { 0 } else { digest.counts.bytes };
+        let has_room = durable::free_bytes(folder)? > copied.saturating_add(SLACK_BYTES);
+        Ok(Some(bases).filter(|bases| has_room && !bases.is_empty()))
+    }
+
+    /// The most that applying `set` adds to the replica, if that is less than its size may be: what its bases can grow by.
+    pub fn growth_by(&self, set: &ChangeSet) -> Option<u64> {
+        let bases = self.rewritable(set).ok()?.filter(|_| overwrites_in_place(self.folder()))?;
+        let unallocated = |(_, entry): &(usize, DiskEntry)| {
+            let allocated = std::fs::metadata(self.layout().path(&entry.file)).map_or(0, |file| 512 * file.blocks());
+            entry.bytes.saturating_sub(allocated) + entry.bytes / TABLES_PART
+        };
+        Some(bases.iter().map(unallocated).sum::<u64>() + SLACK_BYTES)
+    }
+
+    fn rewritable(&self, set: &ChangeSet) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
         let [point] = self.manifest.points.as_slice() else { return Ok(None) };
         let is_needed = self.manifest.recovery_points > 0 || self.shared.is_pinned(point.sequence);
-        let is_sound = !self.manifest.doubted && !self.is_damaged(point);
+        let is_sound = !self.manifest.doubted && !self.is_damaged(point) && self.overwritten.is_empty();
         if is_needed || !is_sound || !self.shared.has_new_forms() {
             return Ok(None);
         }
@@ -84,8 +112,7 @@ impl ReplicaStore {
             }
             bases.extend((entry.root != *root).then(|| (number, entry.clone())));
         }
-        let has_room = durable::free_bytes(self.layout().folder())? > digest.counts.bytes.saturating_add(SLACK_BYTES);
-        Ok(Some(bases).filter(|bases| has_room && !bases.is_empty()))
+        Ok(Some(bases))
     }
 
     /// Reads the extents of one disk back, and reserves their room in its base.

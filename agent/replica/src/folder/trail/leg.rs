@@ -109,7 +109,9 @@ impl Leg {
             let linked = durable::step("link log").and_then(|()| fs::hard_link(log, &kept));
             let file = linked.and_then(|()| fs::metadata(&kept)).map_err(|error| fault("link", &kept, &error))?;
             durable::sync_folder(&self.path(LOGS))?;
-            (tick.log_bytes, tick.stored) = (file.len(), tick.stored + file.blocks() * 512);
+            tick.log_bytes = file.len();
+            // ZFS counts the blocks of a new file only seconds later.
+            tick.stored += file.len().max(file.blocks() * 512);
         }
         let path = self.path(TICKS);
         let file = File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?;

@@ -6,6 +6,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
+use landfall_vm::service::{MISSING_AT_REPLICA, TRIAL_FAILED};
 
 use super::{
     FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, Other, SILENT_MINUTES, Situation, advance, ended_otherwise, failure,
@@ -216,6 +217,9 @@ impl Situation<'_> {
 
     pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), FOR_EVER) };
+        if let Some(obstacle) = signs.fault.as_ref().filter(|fault| [MISSING_AT_REPLICA, TRIAL_FAILED].contains(&&*fault.code)) {
+            return self.fail(row, obstacle.clone());
+        }
         let progress = match signs.written_percent {
             Some(100) => Progress { note: signs.note.clone(), branch: signs.branch, ..self.at(row, RunStep::Prepared) },
             percent => {

@@ -19,19 +19,20 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use roxmltree::Document;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::libvirt::replicas::hook::is_helper;
 use crate::libvirt::tracking::checkpoints::withdraw;
-use crate::libvirt::tracking::memory::remove_unmarked;
+use crate::libvirt::tracking::memory::{end_witnesses, remove_unmarked};
 
 /// How the names of this service's sockets begin.
 pub(in crate::libvirt) const SOCKET: &str = "lf-";
-/// How long the guard waits before it tries again what did not work.
+/// How long the guard waits before it tries again what did not work: at first, and at most.
 const AGAIN: Duration = Duration::from_millis(500);
+const AGAIN_MOST: Duration = Duration::from_secs(8);
 
 /// Something that must not outlive the VM service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +43,8 @@ pub(in crate::libvirt) enum Armed {
     Server(i32, String),
     /// The bitmaps of this name in the memory of a VM's QEMU, unless a mark names them.
     Bitmap(VmId, String),
+    /// The jobs in a VM's QEMU that record the writes of its shutdown.
+    Witnesses(VmId),
     /// The frozen file systems of a guest.
     Frozen(VmId),
     /// A helper's domain.
@@ -54,6 +57,7 @@ impl fmt::Display for Armed {
             Self::Job(vm, socket) => write!(f, "job {vm} {socket}"),
             Self::Server(pid, socket) => write!(f, "server {pid} {socket}"),
             Self::Bitmap(vm, name) => write!(f, "bitmap {vm} {name}"),
+            Self::Witnesses(vm) => write!(f, "witnesses {vm} jobs"),
             Self::Frozen(vm) => write!(f, "frozen {vm} guest"),
             Self::Helper(id) => write!(f, "helper {id} domain"),
         }
@@ -61,11 +65,20 @@ impl fmt::Display for Armed {
 }
 
 impl Armed {
+    /// The domain within whose QEMU it is.
+    fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Job(vm, _) | Self::Bitmap(vm, _) | Self::Witnesses(vm) | Self::Frozen(vm) | Self::Helper(vm) => Some(*vm),
+            Self::Server(..) => None,
+        }
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         match (words.next()?, words.next()?, words.next()?.to_owned()) {
             ("job", vm, socket) => Some(Self::Job(vm.parse().ok()?, socket)),
             ("bitmap", vm, name) => Some(Self::Bitmap(vm.parse().ok()?, name)),
+            ("witnesses", vm, _) => Some(Self::Witnesses(vm.parse().ok()?)),
             ("frozen", vm, _) => Some(Self::Frozen(vm.parse().ok()?)),
             ("helper", id, _) => Some(Self::Helper(id.parse().ok()?)),
             ("server", pid, socket) => Some(Self::Server(pid.parse().ok()?, socket)),
@@ -219,23 +232,34 @@ async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
     futures_util::future::join_all(ends).await;
 }
 
-/// Ends `open`, however long libvirt or the guest do not answer.
+/// Ends `open`, however long libvirt or the guest do not answer. It also ends with its QEMU.
 pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
+    let mut pause = AGAIN;
     loop {
         let ended = match open {
             Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
             Armed::Server(pid, socket) => end_server(*pid, socket),
             Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
+            Armed::Witnesses(vm) => end_witnesses(virsh, *vm).await.is_ok(),
             Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
             Armed::Frozen(vm) => {
                 ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
             }
         };
-        if ended {
+        if ended || open.vm().is_some_and(|vm| !has_qemu(vm)) {
             return;
         }
-        sleep(AGAIN).await;
+        sleep(pause).await;
+        pause = if open.vm().is_some() { (2 * pause).min(AGAIN_MOST) } else { AGAIN };
     }
+}
+
+/// Whether a process runs `vm`: libvirt gives each QEMU its UUID as an argument.
+fn has_qemu(vm: VmId) -> bool {
+    let argument = format!("\0-uuid\0{vm}\0");
+    let Ok(processes) = fs::read_dir("/proc") else { return true };
+    let mut commands = processes.flatten().filter_map(|process| fs::read(process.path().join("cmdline")).ok());
+    commands.any(|command| String::from_utf8_lossy(&command).contains(&argument))
 }
 
 async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
@@ -324,7 +348,9 @@ fn end_server(pid: i32, socket: &str) -> bool {
     if !String::from_utf8_lossy(&command).contains(socket) {
         return true;
     }
-    Pid::from_raw(pid).is_none_or(|pid| kill_process(pid, Signal::TERM).is_err())
+    // With its children, if it leads a group.
+    let end = |pid| kill_process_group(pid, Signal::TERM).or_else(|_| kill_process(pid, Signal::TERM));
+    Pid::from_raw(pid).is_none_or(|pid| end(pid).is_err())
 }
 
 #[cfg(test)]
@@ -351,6 +377,19 @@ mod tests {
             still.kill().unwrap();
             still.wait().unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn without_libvirt_it_ends_when_the_qemu_has() {
+        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
+        let words = ["-c", "read line", "qemu", "-uuid", &vm.to_string()];
+        let mut qemu = Command::new("sh").args(words).stdin(Stdio::piped()).spawn().unwrap();
+        let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Armed::Job(vm, "lf-1".to_owned()));
+        let mut ending = Box::pin(end(&virsh, &job));
+        assert!(tokio::time::timeout(2 * AGAIN, &mut ending).await.is_err());
+        qemu.kill().unwrap();
+        qemu.wait().unwrap();
+        ending.await;
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, ChildStderr, Command};
@@ -50,6 +51,19 @@ struct Shell {
     number: u64,
     /// The inode of the file that it keeps open.
     holds: Option<u64>,
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        kill_group(&self.process);
+    }
+}
+
+/// Kills `leader` and what it has started: the `stdbuf` of uutils runs its program as a child.
+pub(in crate::libvirt) fn kill_group(leader: &Child) {
+    if let Some(group) = leader.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        _ = kill_process_group(group, Signal::KILL);
+    }
 }
 
 impl Shells {
@@ -124,7 +138,7 @@ impl Shell {
             .stdin(OwnedFd::from(theirs))
             .stdout(held.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::piped())
-            .kill_on_drop(true)
+            .process_group(0)
             .spawn()
             .ok()?;
         let (socket, errors) = (UnixStream::from_std(socket).ok()?, process.stderr.take()?);

@@ -253,7 +253,7 @@ impl Virsh {
     /// The command that prints each event as it comes. `virsh` 8.0 would hold them back until its buffer is full.
     pub(in crate::libvirt) fn events(&self) -> Command {
         let mut unbuffered = Command::new("stdbuf");
-        unbuffered.arg("-oL").arg(&self.program);
+        unbuffered.arg("-oL").arg(&self.program).process_group(0);
         let mut command = self.prepared(unbuffered);
         command.args(["event", "--all", "--loop"]);
         command

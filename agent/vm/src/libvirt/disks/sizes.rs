@@ -1,4 +1,4 @@
-//! The sizes of indirect disks, which only a QEMU can tell: that of their VM, or a helper.
+//! The sizes that only a QEMU can tell: those of indirect disks, and those of raw ones while their VM runs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::disk_server::Helper;
-use super::image;
+use super::image::{self, DiskImage};
+use crate::service::ImageFormat;
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::domain::{Disk, Domain};
 use crate::libvirt::host::{Host, field};
@@ -29,6 +30,8 @@ type Measured = (Result<u64, Refusal>, Option<Instant>);
 #[derive(Debug, Default)]
 pub(in crate::libvirt) struct Sizes {
     known: Mutex<BTreeMap<PathBuf, Measured>>,
+    /// What a running QEMU has said of each raw disk, with libvirt's number of that run.
+    running: Mutex<BTreeMap<PathBuf, (u32, u64)>>,
     /// A host with many VMs that are off starts one helper at a time.
     turn: tokio::sync::Mutex<()>,
 }
@@ -82,6 +85,27 @@ impl Host {
             tokio::spawn(self.clone().measure(vm, disk.target.clone(), path));
         }
         Some(size)
+    }
+
+    /// Gives a raw disk the size that its guest sees: an enlarged volume counts only after `virsh blockresize`.
+    pub(in crate::libvirt) async fn size_as_in_use(&self, domain: &Domain, found: &mut DiskImage) {
+        let image = &mut found.image;
+        let is_raw = image.format == ImageFormat::Raw && !is_indirect(&image.path) && !found.read_only;
+        let Some(run) = domain.run.filter(|_| is_raw) else { return };
+        let known = self.sizes.running.lock().get(&image.path).filter(|(of, _)| *of == run).map(|(_, bytes)| *bytes);
+        if known == Some(image.bytes) {
+            return;
+        }
+        let question = ["domblkinfo", &domain.id.to_string(), image.target.as_str()];
+        let answers = self.virsh.each_undiagnosed(ASK, &[&question]).await.map(|(answers, _)| answers.concat());
+        let said = field(&answers.unwrap_or_default(), "Capacity:").and_then(|bytes| bytes.parse::<u64>().ok());
+        let Some(bytes) = said.filter(|bytes| *bytes > 0).or(known) else { return };
+        let mut running = self.sizes.running.lock();
+        if running.len() >= MAX {
+            running.pop_first();
+        }
+        running.insert(image.path.clone(), (run, bytes));
+        image.bytes = image.bytes.min(bytes);
     }
 
     async fn measure(self: Arc<Self>, vm: String, target: String, path: PathBuf) {

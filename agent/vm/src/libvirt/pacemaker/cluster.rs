@@ -24,6 +24,8 @@ pub(super) struct Resource {
     pub id: String,
     /// The file from which the VM is created.
     pub file: String,
+    /// The members of its group that Pacemaker stops before it, and starts after it.
+    pub later: Vec<String>,
     /// The parameter by which a stop is no shutdown, if it has one.
     pub odd_stop: Option<&'static str>,
     /// Whether Pacemaker starts and stops it: not in maintenance.
@@ -56,9 +58,14 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
     let (configured, status) = configured.zip(status)?;
     let states = child(status.root_element(), "resources")?.descendants().filter(|node| node.has_tag_name("resource"));
     let states: BTreeMap<&str, Node<'_, '_>> = states.filter_map(|node| Some((node.attribute("id")?, node))).collect();
+    let template = |primitive: Node<'_, '_>| {
+        let id = primitive.attribute("template")?;
+        configured.descendants().find(|node| node.has_tag_name("template") && node.attribute("id") == Some(id))
+    };
     let resource = |primitive: Node<'_, '_>| {
         let parameter = |name: &str| {
-            let sets = primitive.children().filter(|node| node.has_tag_name("instance_attributes"));
+            let own_first = primitive.children().chain(template(primitive).into_iter().flat_map(|one| one.children()));
+            let sets = own_first.filter(|node| node.has_tag_name("instance_attributes"));
             sets.flat_map(|set| set.children()).find(|pair| pair.attribute("name") == Some(name))?.attribute("value")
         };
         let is_set = |name: &&str| {
@@ -67,7 +74,10 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
         let id = primitive.attribute("id")?;
         let state = states.get(id)?;
         let hosts = || state.children().filter_map(|node| node.attribute("name"));
+        let is_member = |node: &Node<'_, '_>| node.has_tag_name("primitive") && node.parent().is_some_and(|all| all.has_tag_name("group"));
+        let later = primitive.next_siblings().skip(1).filter(is_member).filter_map(|member| member.attribute("id"));
         Some(Resource {
+            later: later.map(str::to_owned).collect(),
             id: id.to_owned(),
             file: parameter("config")?.to_owned(),
             odd_stop: ["force_stop", "snapshot", "backingfile"].into_iter().find(is_set),
@@ -77,7 +87,10 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
             is_elsewhere: hosts().any(|host| host != me),
         })
     };
-    let is_vm = |node: &Node<'_, '_>| node.has_tag_name("primitive") && node.attribute("type") == Some("VirtualDomain");
+    let is_vm = |node: &Node<'_, '_>| {
+        let kind = node.attribute("type").or_else(|| template(*node)?.attribute("type"));
+        node.has_tag_name("primitive") && kind == Some("VirtualDomain")
+    };
     Some(configured.descendants().filter(is_vm).filter_map(resource).collect())
 }
 
@@ -93,7 +106,17 @@ impl Resource {
 
     /// Has Pacemaker start the VM, or stop it.
     pub(super) async fn enable(&self, is_enabled: bool) -> Result<(), Refusal> {
-        self.meta(&["--set-parameter", "target-role", "-v", if is_enabled { "Started" } else { "Stopped" }]).await
+        let set = async |role| self.meta(&["--set-parameter", "target-role", "-v", role]).await;
+        if !is_enabled {
+            return set("Stopped").await;
+        }
+        // A `Started` of its own would outweigh a later `Stopped` of its group.
+        self.meta(&["--delete-parameter", "target-role"]).await?;
+        let inherited = run("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
+        match inherited.is_ok_and(|role| role.trim().eq_ignore_ascii_case("stopped")) {
+            true => set("Started").await,
+            false => Ok(()),
+        }
     }
 
     /// Has Pacemaker leave the VM alone, or no longer.
@@ -146,12 +169,14 @@ mod tests {
             )
         };
         let db = vm("db", "<nvpair name='force_stop' value='False'/>");
-        let web = vm("web", "<nvpair name='snapshot' value='/states'/>");
-        let configured = format!("<resources><group><primitive id='ip' type='IPaddr2'/>{db}</group>{web}</resources>");
+        let web = vm("base", "<nvpair name='snapshot' value='/states'/>").replace("primitive", "template");
+        let web = format!("{web}<primitive id='web' template='base'/>");
+        let configured = format!("<resources><group><primitive id='ip' type='IPaddr2'/>{db}<primitive id='app' type='Dummy'/></group>{web}</resources>");
         let status = "<r><resources><group><resource id='ip'/><resource id='db' managed='true'><node name='p2'/>\
                       </resource></group><resource id='web' managed='true' target_role='stopped'/></resources></r>";
         let [db, web] = <[Resource; 2]>::try_from(parse(&configured, status, "p1").unwrap()).unwrap();
         assert!(db.is_usable() && db.is_elsewhere && !db.is_here && !db.is_disabled && db.file == "/db");
+        assert_eq!((db.later, web.later.len()), (vec!["app".to_owned()], 0));
         assert!(!web.is_usable() && !web.is_active() && web.is_disabled);
     }
 }

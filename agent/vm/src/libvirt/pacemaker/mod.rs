@@ -11,7 +11,7 @@ mod cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,11 +30,11 @@ use super::domain::Domain;
 use super::host::Host;
 use super::machine::Description;
 use super::replicas::hook::{create_folder, write};
-use super::replicas::is_locked;
+use super::replicas::{domains, is_locked};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
-use crate::service::{PACEMAKER, VmRole};
+use crate::service::{PACEMAKER, PACEMAKER_GROUP, VmRole};
 
 /// How long Pacemaker may take to find or to start a VM: the agent waits for 30 s.
 const PATIENCE: Duration = Duration::from_secs(25);
@@ -66,7 +66,7 @@ fn has_other_disks(vm: &Domain, file: &Domain) -> bool {
 }
 
 /// Whether Pacemaker's VM has left this host, whose service has the folder `replicas`. Blocks.
-pub(super) fn has_had(replicas: &std::path::Path, vm: VmId) -> bool {
+pub(super) fn has_had(replicas: &Path, vm: VmId) -> bool {
     replicas.join(FOLDER).join(format!("{vm}.left")).exists()
 }
 
@@ -242,6 +242,7 @@ impl Pacemaker {
             let entry = catalog.get(vm).ok();
             let own = entry.as_ref().filter(|entry| entry.domain.role == VmRole::Primary);
             notes.extend(own.map(|own| note(&own.domain, &resource, &file)));
+            notes.extend(own.and_then(|_| group_note(vm, &resource)));
             let followed = match own.filter(|own| own.domain.run.is_some()) {
                 _ if !resource.is_managed => Ok(()),
                 Some(running) => self.follow_running(running, &resource, &mut remembered).await,
@@ -291,13 +292,8 @@ impl Pacemaker {
         let number = self.host.virsh.run(ASK, &["domid", &id]).await;
         match number.as_ref().map(|number| number.trim()).map_err(|failure| failure.trouble) {
             Ok("-") if resource.is_elsewhere && !resource.is_here => {
-                let words = ["undefine", &id, "--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
-                // libvirt would delete the state of a TPM, which the other host may share.
-                let has_tpm = self.host.virsh.run(ASK, &["dumpxml", &id]).await?.contains("<tpm ");
-                self.host
-                    .virsh
-                    .run(CHANGE, &[&words[..], if has_tpm { &["--keep-tpm"] } else { &[] }].concat())
-                    .await?;
+                // The other host may share the state of its TPM.
+                domains::forget(&self.host.virsh, vm).await?;
                 self.forget(vm).await?;
             }
             Err(Trouble::NoDomain) if resource.is_elsewhere && !resource.is_here => self.forget(vm).await?,
@@ -314,6 +310,15 @@ impl Pacemaker {
 fn late(resource: &Resource, done: &str) -> Refusal {
     let message = format!("Pacemaker has not {done} its resource {} within {} s", resource.id, PATIENCE.as_secs());
     Refusal::new(Class::Failed, "pacemaker_failed", message).remedy("`crm_mon -1rf` shows why")
+}
+
+fn group_note(vm: VmId, resource: &Resource) -> Option<Note> {
+    (!resource.later.is_empty()).then(|| Note {
+        vm,
+        code: PACEMAKER_GROUP.to_owned(),
+        message: format!("Pacemaker stops these members of its group together with it: {}", resource.later.join(", ")),
+        remedy: format!("if they are to stay, move {} to the end of its group", resource.id),
+    })
 }
 
 fn note(vm: &Domain, resource: &Resource, file: &Domain) -> Note {

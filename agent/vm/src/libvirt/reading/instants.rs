@@ -26,8 +26,6 @@ use crate::libvirt::tracking::untouched::Untouched;
 use crate::service::HOLD_MAX;
 use crate::service::{FreezeId, FreezeMethod, Frozen, Thawed, VmRole};
 
-/// For so long after a boot a guest with a channel for an agent is not read without one.
-const AGENT_STARTS_WITHIN: Duration = Duration::from_secs(60);
 /// The most instants at a time: open ones and those that wait. A backup window has fewer.
 const INSTANTS_MAX: usize = 256;
 /// How long an instant waits for the VM's previous one: longer than a slice is held.
@@ -119,10 +117,9 @@ impl Instants {
             let begin = async {
                 let seen = this.host.query(vm).await?;
                 let found = this.host.images(&seen.domain).await.into_iter().flatten().collect();
-                let least = this.host.scratch.reserve()?;
                 let job = Shutdown::begin(&this.host, &this.catalog, id.0, &seen, found).await?;
                 let lost = || Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes");
-                Ok((Held::Shutdown(Box::new(job.ok_or_else(lost)?)), id, least))
+                Ok((Held::Shutdown(Box::new(job.ok_or_else(lost)?)), id, 0))
             };
             this.hold(id, vm, hold, begin).await
         });
@@ -183,16 +180,6 @@ impl Instants {
         Ok(())
     }
 
-    /// If a guest's agent starts during a backup job, libvirt misses that and never speaks to it.
-    fn await_agent(&self, seen: &DomainState) -> Result<(), Refusal> {
-        let boots = self.catalog.since_boot(seen.domain.id).is_some_and(|since| since < AGENT_STARTS_WITHIN);
-        if !(boots && seen.state.starts_with("running") && seen.domain.has_agent && !seen.is_agent_connected) {
-            return Ok(());
-        }
-        let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
-        Err(Refusal::new(Class::Failed, "vm_busy", message).remedy("no action is needed: it is read within a minute"))
-    }
-
     /// Begins to read the VM. Also returns the free scratch space at which the instant must end.
     async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
         let host = &self.host;
@@ -209,7 +196,7 @@ impl Instants {
             self.catalog.poll(host).await?;
             known = self.catalog.get(vm)?;
         }
-        self.await_agent(&seen)?;
+        host.agents.before_job(host, &seen, self.catalog.since_boot(vm)).await?;
         let looked = host.images(&seen.domain).await;
         // A disk that cannot be read may be one that is not replicated.
         let (found, faults): (Vec<_>, Vec<_>) = looked.into_iter().partition(Result::is_ok);
@@ -232,7 +219,9 @@ impl Instants {
                 };
                 let least = host.scratch.reserve()?;
                 let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
-                let (running, instant) = self.read_running(frozen, seen, found, asked, watched).await?;
+                let block_job = seen.description.block_job(vm);
+                let read = self.read_running(frozen, seen, found, asked, watched).await;
+                let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
                 (Held::Running(running), instant, least)
             } else {
                 // What a guest had in its memory is not on its disks.
@@ -357,7 +346,10 @@ impl Instants {
     /// The caller holds the VM's turn, so that its next instant begins only after this.
     async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
-            Held::Running(Running::Job(job)) => job.end(&self.host, marks).await,
+            Held::Running(Running::Job(job)) => {
+                self.host.agents.job_ends(job.vm);
+                job.end(&self.host, marks).await
+            }
             Held::Running(Running::Idle(idle)) => {
                 idle.end(&self.host, marks).await;
                 true

@@ -5,13 +5,14 @@
 //! | `portable` | takes out what belongs to the host that the VM comes from |
 //! | `allowed` | copies what is on the allow-list into a new document, unless that site is trusted |
 //! | `home` | at the VM's home: applies the owner's changes to the definition that it had there |
-//! | `platform`, `firmware`, `files`, `devices`, `adapters` | fit the result to this host |
+//! | `platform`, `speed`, `clock`, `firmware`, `files`, `devices`, `adapters` | fit the result to this host |
 //!
 //! [`derive()`] is a plain function, so a quiet day finds what the night would find. What it adapts never travels on:
 //! see `origin`.
 
 mod adapters;
 mod allowed;
+pub(in crate::libvirt) mod clock;
 mod devices;
 pub(in crate::libvirt) mod files;
 mod firmware;
@@ -20,7 +21,9 @@ pub(super) mod merge;
 mod platform;
 mod portable;
 pub(in crate::libvirt) mod running;
+mod speed;
 pub mod tree;
+pub(super) mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -159,6 +162,8 @@ pub fn derive(
         }
     }
     work.platform(&mut domain);
+    work.speed(&mut domain);
+    work.clock(&mut domain);
     work.firmware(&mut domain);
     work.check_paths(&mut domain);
     work.boot_files(&mut domain);
@@ -230,5 +235,7 @@ fn listed<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
 mod foreign_tests;
 #[cfg(test)]
 mod home_tests;
+#[cfg(test)]
+mod other_host_tests;
 #[cfg(test)]
 mod tests;

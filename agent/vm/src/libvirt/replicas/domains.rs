@@ -33,6 +33,12 @@ pub(super) struct Domains {
     pub(super) folder: PathBuf,
 }
 
+/// Removes the domain of `vm`, which is off, and leaves all its files.
+pub(in crate::libvirt) async fn forget(virsh: &Virsh, vm: VmId) -> Result<(), Refusal> {
+    let domains = Domains { virsh: virsh.clone(), folder: PathBuf::new() };
+    domains.undefine_keeping_tpm(&domains.found(vm).await?, Path::new("/")).await
+}
+
 impl Domains {
     pub(super) async fn find(&self, vm: VmId) -> Result<Option<Domain>, Refusal> {
         let asked = self.virsh.run(ASK, &["dumpxml", "--inactive", "--security-info", &vm.to_string()]).await;

@@ -9,6 +9,8 @@ use roxmltree::{Document, Node};
 
 use super::definition::tree::Element;
 use super::machine_disk::within;
+use super::networks::Network;
+use super::offers::{Offers, time_zone};
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 use crate::libvirt::host::field;
 
@@ -62,6 +64,16 @@ pub struct Host {
     pub networks: BTreeSet<String>,
     /// What the networks of the other site are called here, where that differs.
     pub renamed: BTreeMap<String, String>,
+    /// What its processors and memory offer.
+    pub offers: Offers,
+    /// What is known of the networks of libvirt that the VM would join.
+    pub described: BTreeMap<String, Network>,
+    /// The Linux bridges that keep VLANs apart.
+    pub filtering: BTreeSet<String>,
+    /// Its time zone, such as `Europe/Berlin`.
+    pub time_zone: Option<String>,
+    /// The versions of its libvirt and QEMU, as `virsh` prints them.
+    pub software: String,
 }
 
 /// What QEMU can be for one architecture.
@@ -123,10 +135,16 @@ impl Host {
         host.filters = rows(4).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
         let answer = virsh.run(ASK, &host.question(domain)).await?;
         host.take_domain_capabilities(answer.trim())?;
+        host.offers.read_files(root);
         host.find_firmware(root);
         host.renamed.clone_from(renamed);
+        host.software = answers[1].clone();
+        host.time_zone = time_zone(root);
+        host.described = Network::read_all(virsh, &host, domain).await;
         for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
+            let filters = fs::read(entry.path().join("bridge/vlan_filtering")).is_ok_and(|state| state.starts_with(b"1"));
+            host.filtering.extend(filters.then(|| name.clone()));
             let kind = if entry.path().join("bridge").is_dir() { &mut host.bridges } else { &mut host.interfaces };
             kind.insert(name);
         }
@@ -176,6 +194,7 @@ impl Host {
             let parent = element.parent().map(|parent| parent.tag_name().name());
             match (parent, element.tag_name().name()) {
                 (Some("cpu"), "arch") => host.architecture = text(element),
+                (Some("cpu"), "vendor") => host.offers.vendor = text(element),
                 (Some("cpus"), "cpu") => host.last_processor = host.last_processor.max(number("id")),
                 (Some("cells"), "cell") => host.last_node = host.last_node.max(number("id")),
                 // Of the size that all memory has there are always some.
@@ -215,6 +234,10 @@ impl Host {
         self.tpm = values("tpm", "backendModel").contains("emulator");
         self.displays = values("graphics", "type");
         self.video = values("video", "modelType");
+        self.offers.enlightenments = values("hyperv", "features");
+        self.offers.panic_models = values("panic", "model");
+        let custom = domains.descendants().filter(|node| node.has_tag_name("mode") && node.attribute("name") == Some("custom"));
+        self.offers.cpu_models = custom.flat_map(|mode| mode.children()).filter(|node| node.has_tag_name("model")).map(text).collect();
         Ok(())
     }
 

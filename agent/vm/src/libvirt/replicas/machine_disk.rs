@@ -35,7 +35,7 @@ pub const BYTES: u64 = 8 << 20;
 /// The longest description: libvirt's own bound for what it sends is 32 MiB, a VM with a hundred devices has 60 KiB.
 const XML_MAX: u64 = 1 << 20;
 /// The most files of a TPM's state, of which swtpm has three, and the most boot files.
-const FILES_MAX: usize = 16;
+pub(in crate::libvirt) const FILES_MAX: usize = 16;
 /// The room that boot files leave for the description, and for the headers of all files.
 const RESERVED: u64 = XML_MAX + (64 << 10);
 /// How often files that change are read anew: a guest writes them when it starts, and hardly ever later.

@@ -1,5 +1,5 @@
 //! What a failover of a replica would find on this node, known on quiet days: the domain is derived from its newest
-//! recovery point, and nothing is defined.
+//! recovery point, and tried. Nothing is defined.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,17 +12,23 @@ use landfall_replica::image::ImageFormat;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::definition::{Derived, Layer, Wanted};
+use super::definition::tree::Element;
+use super::definition::{self, Derived, Layer, Wanted};
+use super::host::Host;
+use super::trial::{self, Trial, Verdict};
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
 use super::{Replicas, boot_disk, launching};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::launching::Starter;
-use crate::service::{MISSING_AT_REPLICA, Terms, VmRole};
+use crate::service::{MISSING_AT_REPLICA, TRIAL_FAILED, Terms, VmRole};
 
 /// For how long a good rehearsal counts while the point's description stays: a host can lose a bridge or a secret.
 const GOOD_FOR: Duration = Duration::from_secs(120);
+
+/// The most letters of libvirt's words that are passed on.
+const SAID_MAX: usize = 400;
 
 /// A rehearsal that has found nothing to mend.
 #[derive(Clone, Debug)]
@@ -64,19 +70,74 @@ impl Replicas {
         }
         let machine = blocking(move || machine_disk::read(&machine)).await?;
         let wanted = wanted(vm, &machine, &content.1);
-        let (Derived { notes, missing, obstacles, .. }, _) = self.derive(machine, terms, wanted).await?;
+        let host = self.host_for(&machine, terms).await?;
+        let (derived, machine) = self.derive_on(host.clone(), machine, terms, wanted.clone()).await?;
+        let verdict = match derived.obstacles.is_empty() {
+            true => self.try_out(&derived, host, machine, terms, wanted).await?,
+            false => None,
+        };
+        let Derived { mut notes, missing, mut obstacles, .. } = derived;
+        match &verdict {
+            Some(Verdict::Fails(said)) => obstacles.push(does_not_start(vm, said)),
+            Some(Verdict::Untried(why)) => notes.push(untried(vm, why)),
+            Some(Verdict::Starts) | None => {}
+        }
         let later = |note: Note| Note { message: format!("after a failover to this node: {}", note.message), ..note };
         // Such a note must go as soon as the operator has given this node the network or the firmware.
         let awaits_remedy =
             notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out"));
         self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
         let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
-        if refusal.is_none() && !awaits_remedy {
+        if refusal.is_none() && !awaits_remedy && verdict == Some(Verdict::Starts) {
             self.rehearsed().insert(vm, Rehearsed { folder, content, terms: terms.clone(), at: Instant::now() });
         } else {
             self.rehearsed().remove(&vm);
         }
         refusal.map_or(Ok(()), Err)
+    }
+
+    /// Has the host try the domain that was `derived` for `wanted`. `None` while its verdict is still to come.
+    async fn try_out(
+        &self,
+        derived: &Derived,
+        host: Host,
+        machine: Machine,
+        terms: &Terms,
+        wanted: Wanted,
+    ) -> Result<Option<Verdict>, Refusal> {
+        let disks: Vec<PathBuf> = (0..wanted.disks.len()).map(|number| self.trials.disk(number)).collect();
+        let layers = disks.iter().map(|path| vec![Layer { path: path.clone(), format: ImageFormat::Raw }]);
+        let wanted = Wanted {
+            name: trial::NAME.to_owned(),
+            id: trial::id(),
+            role: Role { part: VmRole::Test, ..wanted.role },
+            disks: wanted.disks.into_keys().zip(layers).collect(),
+            direct_io: false,
+            variables: self.trials.variables(),
+            files: Default::default(),
+            ..wanted
+        };
+        let (test, machine) = self.derive_on(host.clone(), machine, terms, wanted).await?;
+        let domain = definition::trial::trial(Element::domain(&test.xml)?, &Element::domain(&derived.xml)?, &host);
+        let variables = machine.variables.filter(|_| test.keeps_variables);
+        Ok(self.trials.verdict(Trial { xml: domain.to_string(), disks, variables }, &host).await)
+    }
+}
+
+fn does_not_start(vm: VmId, said: &str) -> Refusal {
+    let said: String = said.chars().filter(|letter| !letter.is_control()).take(SAID_MAX).collect();
+    Refusal::new(Class::Refused, TRIAL_FAILED, format!("this node has tried the VM's definition, and it does not start: {said}"))
+        .field("vm")
+        .remedy(format!("install what that names on this node, or change it at the VM's site: `virsh edit {vm}`"))
+}
+
+fn untried(vm: VmId, why: &str) -> Note {
+    let why: String = why.chars().filter(|letter| !letter.is_control()).take(SAID_MAX).collect();
+    Note {
+        vm,
+        code: "not_tried".to_owned(),
+        message: format!("it is not known whether the VM starts, because this node could not try it: {why}"),
+        remedy: format!("mend that; or see for yourself: `landfall failover test {vm}`"),
     }
 }
 

@@ -85,8 +85,21 @@ impl Replicas {
         terms: &Terms,
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
-        let domain = Element::domain(&machine.xml)?;
-        let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
+        let host = self.host_for(&machine, terms).await?;
+        self.derive_on(host, machine, terms, wanted).await
+    }
+
+    /// What this host has now for the VM of `machine`.
+    pub(super) async fn host_for(&self, machine: &Machine, terms: &Terms) -> Result<Host, Refusal> {
+        let mut domain = Element::domain(&machine.xml)?;
+        if let Some(retired) = &terms.retired {
+            let retired = Element::domain(retired)?;
+            domain.ensure("devices").children.extend(retired.all("devices/interface").into_iter().cloned());
+        }
+        Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await
+    }
+
+    pub(super) async fn derive_on(&self, host: Host, machine: Machine, terms: &Terms, wanted: Wanted) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
         let terms = Terms { was_pacemakers: pacemaker::has_had(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {

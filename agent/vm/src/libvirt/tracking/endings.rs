@@ -1,4 +1,4 @@
-//! Whether a VM's backup job has lasted until its guest ended, as the order of libvirt's events tells.
+//! Whether a VM's guest has ended before its QEMU, and has stayed off, as the order of libvirt's events tells.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,6 @@ impl Endings {
         self.0.send_if_modified(|all| {
             let Some(stage) = all.remove(&vm) else { return false };
             let next = match (stage, kind, says.split(' ').next().unwrap_or_default()) {
-                (Stage::Runs, "job-completed", _) | (Stage::Runs, "block-job", "Backup") => None,
                 (Stage::Runs, "lifecycle", "Shutdown") => Some(Stage::GuestEnded),
                 (Stage::GuestEnded, "lifecycle", "Stopped") => Some(Stage::Stopped),
                 (Stage::Runs, "lifecycle", "Stopped") | (_, "lifecycle", "Started") => None,
@@ -54,7 +53,7 @@ impl Endings {
         });
     }
 
-    /// Whether the guest of `vm` has ended before its job, and the VM has stayed off since.
+    /// Whether the guest of `vm` has ended before its QEMU, and the VM has stayed off since.
     pub(super) async fn was_orderly(&self, vm: VmId) -> bool {
         let mut all = self.0.subscribe();
         let decided = all.wait_for(|all| all.get(&vm).is_none_or(|stage| *stage == Stage::Stopped));
@@ -67,16 +66,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_guest_that_ends_before_its_job_and_stays_off_has_ended_in_order() {
+    async fn only_a_guest_that_ends_before_its_qemu_and_stays_off_has_ended_in_order() {
         let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
         let [ended, stopped, started] =
             ["Shutdown Finished", "Stopped Shutdown", "Started Booted"].map(|says| ("lifecycle", says));
-        let [completed, canceled] = [("job-completed", ""), ("block-job", "Backup for /dev/vg/db canceled")];
         for (events, is_orderly) in [
-            (vec![ended, completed, stopped], true),
-            (vec![("lifecycle", "Resumed Unpaused"), ended, canceled, stopped, completed], true),
-            (vec![completed, ended, stopped], false),
-            (vec![canceled, ended, stopped], false),
+            (vec![ended, stopped], true),
+            (vec![("lifecycle", "Resumed Unpaused"), ended, stopped], true),
+            (vec![ended, ("reboot", ""), stopped], false),
             (vec![stopped], false),
             (vec![ended], false),
             (vec![ended, stopped, started, ended, stopped], false),

@@ -1,57 +1,115 @@
 //! The last writes of a VM that is shut down, to disks whose bitmaps end with QEMU.
 //!
-//! A backup job stays open over the shutdown. QEMU saves what the guest overwrites in the job's scratch file, whose own
-//! bitmap so records the writes. QEMU stores that bitmap only if it ends in order, and `qemu-img` refuses it otherwise.
+//! QEMU copies what the guest overwrites into a *witness*: a qcow2 image that drops the data, and whose own bitmap so
+//! records the writes. QEMU stores that bitmap only if it ends in order, and `qemu-img` refuses it otherwise.
+//! libvirt must not know of that job: with one of its own open, it waits 30 s when the guest's agent closes its channel.
 
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Seek};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_replica::image::durable::{fault, folder_of};
 use landfall_replica::image::qemu;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 
 use super::marks::Recorded;
-use super::memory::Memory;
+use super::memory::{Memory, WITNESS, end_witnesses};
 use super::untouched::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
 use crate::libvirt::catalog::Catalog;
-use crate::libvirt::daemon::guard::{Armed, end_job, job_socket};
-use crate::libvirt::daemon::virsh::CHANGE;
+use crate::libvirt::daemon::guard::{self, Armed};
+use crate::libvirt::daemon::monitor;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::reading::sockets::socket;
-use crate::vm_path::unreadable;
-use crate::xml::escaped;
 
-/// The name of the bitmap in a scratch file, and in its copy.
+/// The name of the bitmap in a witness, and in its copy.
 pub(in crate::libvirt) const LAST: &str = "last-writes";
-/// What QEMU saves at a time, and only once: a finer bitmap would miss the second write.
+/// What QEMU copies at a time, and only once: a finer bitmap would miss the second write.
 const CLUSTER: &str = "65536";
 
-/// A file in the scratch folder that goes with this value.
+/// A file that goes with this value.
 #[derive(Debug)]
 struct Owned(PathBuf);
 
+impl Owned {
+    /// Makes an empty one that only its owner can read.
+    fn create(path: PathBuf) -> Result<(Self, File), Refusal> {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
+        file.map_err(|error| fault("create", &path, &error)).map(|file| (Self(path), file))
+    }
+}
+
 impl Drop for Owned {
     fn drop(&mut self) {
-        _ = std::fs::remove_file(&self.0);
+        _ = fs::remove_file(&self.0);
     }
+}
+
+/// The witness of one disk. It lies in libvirt's folder of the VM, which AppArmor and SELinux let QEMU write.
+#[derive(Debug)]
+struct Witness {
+    path: Owned,
+    /// libvirt removes that folder when QEMU has ended.
+    file: File,
+    bytes: u64,
+}
+
+impl Witness {
+    /// Makes it at `path`, by way of `scratch`: no program is given a path in a folder that QEMU can change. Blocks.
+    fn create(path: PathBuf, scratch: PathBuf, bytes: u64) -> Result<Self, Refusal> {
+        let data = Owned(scratch.with_added_extension("data"));
+        let (draft, mut content) = Owned::create(scratch)?;
+        let option = format!("data_file={}", data.0.to_string_lossy().replace(',', ",,"));
+        qemu::change(&["create", "-q", "-f", "qcow2", "-o", &option], &draft.0, &bytes.to_string())?;
+        qemu::change(&["bitmap", "--add", "-g", CLUSTER], Path::new(&as_file_name(&draft.0, bytes)), LAST)?;
+        let (path, mut file) = Owned::create(path)?;
+        let handed = fs::metadata(folder_of(&path.0)).and_then(|folder| {
+            io::copy(&mut content, &mut file)?;
+            fchown(&file, Some(folder.uid()), Some(folder.gid()))
+        });
+        handed.map_err(|error| fault("write", &path.0, &error))?;
+        Ok(Self { path, file, bytes })
+    }
+
+    /// Makes an empty image at `front` that has its bitmap. Blocks.
+    fn read(&self, front: PathBuf) -> Result<Owned, Refusal> {
+        let (copy, mut content) = Owned::create(front.with_added_extension("witness"))?;
+        let mut file = &self.file;
+        file.rewind().and_then(|()| io::copy(&mut file, &mut content)).map_err(|error| fault("write", &copy.0, &error))?;
+        let (front, _) = Owned::create(front)?;
+        qemu::change(&["create", "-q", "-f", "qcow2"], &front.0, &self.bytes.to_string())?;
+        let from = as_file_name(&copy.0, self.bytes);
+        let words = ["bitmap", "-f", "qcow2", "--add", "-g", CLUSTER, "--merge", LAST, "-F", "qcow2", "-b", &from];
+        qemu::change(&words, &front.0, LAST).map(|()| front)
+    }
+}
+
+/// How QEMU opens the witness at `path`.
+fn options(path: &Path, bytes: u64) -> Value {
+    let file = json!({ "driver": "file", "filename": path.to_string_lossy() });
+    json!({ "driver": "qcow2", "file": file, "data-file": { "driver": "null-co", "size": bytes }, "backing": null })
+}
+
+fn as_file_name(path: &Path, bytes: u64) -> String {
+    format!("json:{}", options(path, bytes))
 }
 
 /// The job over a shutdown.
 #[derive(Debug)]
 pub(in crate::libvirt) struct Shutdown {
     vm: VmId,
-    socket: String,
     found: Vec<DiskImage>,
-    /// The marks since which the scratch files know all writes.
+    /// The marks since which the witnesses know all writes.
     marks: Vec<Mark>,
-    files: BTreeMap<String, Owned>,
+    witnesses: BTreeMap<String, Arc<Witness>>,
 }
 
 impl Shutdown {
@@ -73,55 +131,37 @@ impl Shutdown {
         if disks.is_empty() {
             return Ok(None);
         }
-        let mut files = BTreeMap::new();
+        let (_, beside) = socket(host, &seen.domain, number)?;
+        let mut witnesses = BTreeMap::new();
         for disk in disks {
-            let file = Owned(host.scratch.file(number, disk.image.target.as_str()));
-            let (path, bytes) = (file.0.clone(), disk.image.bytes);
-            blocking(move || empty_with_bitmap(&path, bytes, &[])).await?;
-            files.insert(disk.image.target.to_string(), file);
+            let target = disk.image.target.as_str();
+            let (path, scratch) = (beside.with_extension(target), host.scratch.file(number, target));
+            let bytes = disk.image.bytes;
+            witnesses.insert(target.to_owned(), Arc::new(blocking(move || Witness::create(path, scratch, bytes)).await?));
         }
-        let (name, path) = socket(host, &seen.domain, number)?;
-        let job = Self { vm, socket: name, found, marks: marks.iter().map(|mark| mark.mark).collect(), files };
-        host.guard.arm(&job.armed())?;
+        let job = Self { vm, found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
+        host.guard.arm(&Armed::Witnesses(vm))?;
         let opened = async {
-            let file = host.xml_file(job.xml(&path)).await?;
-            let command = ["backup-begin", &vm.to_string(), &file.path(), "--reuse-external"];
-            host.guard.awaited(&host.virsh).run(CHANGE, &command).await?;
-            // From here on its end is seen. If it has ended already, there is no scratch file to save the bitmaps in.
+            for (disk, witness) in &job.witnesses {
+                let mut node = options(&witness.path.0, witness.bytes);
+                node["node-name"] = format!("{WITNESS}{disk}").into();
+                monitor::run(&host.guard.awaited(&host.virsh), vm, "blockdev-add", node).await?;
+            }
             catalog.endings.watch(vm);
-            Ok::<_, Refusal>(memory.save(&host.virsh, &marks, LAST).await?)
+            memory.witness(&host.guard.awaited(&host.virsh), job.witnesses.keys(), &marks, LAST).await
         };
         match opened.await {
             Ok(()) => Ok(Some(job)),
-            Err(refusal) => {
+            Err(failure) => {
                 job.close(host, catalog).await;
-                Err(refusal)
+                Err(failure.into())
             }
         }
     }
 
-    fn xml(&self, socket: &Path) -> String {
-        let disk = |(target, file): (&String, &Owned)| {
-            let file = escaped(&file.0.to_string_lossy());
-            format!(
-                "<disk name='{target}' backup='yes' type='file'><driver type='qcow2'/><scratch file='{file}'/></disk>"
-            )
-        };
-        let disks: String = self.files.iter().map(disk).collect();
-        let socket = escaped(&socket.to_string_lossy());
-        format!(
-            "<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>{disks}</disks></domainbackup>"
-        )
-    }
-
-    fn armed(&self) -> Armed {
-        Armed::Job(self.vm, self.socket.clone())
-    }
-
     /// Ends it. If the job has lasted until QEMU ended, the last writes are kept.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, catalog: &Catalog) {
-        let is_over = job_socket(&host.virsh, self.vm).await.is_ok_and(|open| open.is_none());
-        if is_over && catalog.endings.was_orderly(self.vm).await {
+        if catalog.endings.was_orderly(self.vm).await {
             // The event of the stop may still change the number of the run.
             catalog.invalidate(self.vm);
             drop(catalog.poll(host).await);
@@ -136,14 +176,9 @@ impl Shutdown {
         let known = catalog.get(self.vm)?;
         let stamps = Stamps::of(host, self.vm, known.run, &self.found).await;
         let (number, mut fronts) = (host.numbers.next()?, BTreeMap::new());
-        for found in &self.found {
-            let target = found.image.target.as_str();
-            let Some(scratch) = self.files.get(target) else { continue };
-            let front = Owned(host.scratch.file(number, target));
-            let (path, bytes) = (front.0.clone(), found.image.bytes);
-            let from = scratch.0.to_string_lossy().into_owned();
-            blocking(move || empty_with_bitmap(&path, bytes, &["--merge", LAST, "-F", "qcow2", "-b", &from])).await?;
-            fronts.insert(target.to_owned(), front);
+        for (disk, witness) in &self.witnesses {
+            let (witness, front) = (Arc::clone(witness), host.scratch.file(number, disk));
+            fronts.insert(disk.clone(), blocking(move || witness.read(front)).await?);
         }
         if known.domain.run.is_none() && stamps.are_telling() && catalog.endings.was_orderly(self.vm).await {
             host.last_writes.0.lock().insert(self.vm, Last { stamps, marks: self.marks.clone(), fronts });
@@ -153,20 +188,11 @@ impl Shutdown {
 
     async fn close(&self, host: &Host, catalog: &Catalog) {
         catalog.endings.forget(self.vm);
-        if end_job(&host.virsh, self.vm, &self.socket).await.is_err() {
-            crate::libvirt::daemon::guard::end(&host.virsh, &self.armed()).await;
+        if end_witnesses(&host.virsh, self.vm).await.is_err() {
+            guard::end(&host.virsh, &Armed::Witnesses(self.vm)).await;
         }
-        host.guard.disarm(&self.armed());
+        host.guard.disarm(&Armed::Witnesses(self.vm));
     }
-}
-
-/// Makes a qcow2 image without data, with the bitmap [`LAST`]. Blocks.
-fn empty_with_bitmap(path: &Path, bytes: u64, more: &[&str]) -> Result<(), Refusal> {
-    // It gets a guest's data.
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    file.map_err(|error| unreadable(&path.display().to_string(), &error))?;
-    qemu::change(&["create", "-q", "-f", "qcow2"], path, &bytes.to_string())?;
-    qemu::change(&[&["bitmap", "-f", "qcow2", "--add", "-g", CLUSTER], more].concat(), path, LAST)
 }
 
 /// What is known of the VMs that were shut down so.

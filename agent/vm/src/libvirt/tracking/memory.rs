@@ -21,6 +21,9 @@ const GRAIN: u64 = 4096;
 /// The most bits of a bitmap: 32 MiB.
 const BITS_MAX: u64 = 1 << 28;
 
+/// How the names begin of the nodes and jobs that record the writes of a shutdown. The disk's name follows.
+pub(super) const WITNESS: &str = "lf-last-";
+
 /// A node of QEMU's graph of disks.
 #[derive(Clone, Debug, Deserialize)]
 struct Node {
@@ -66,6 +69,10 @@ impl Memory {
                 Ok(named) => nodes = named,
                 Err(failure) => tracing::warn!(vm = %domain.name, %failure, "the writes to raw disks are not known"),
             }
+        }
+        // Only if a service was killed together with its guard.
+        if nodes.iter().any(|node| node.name.starts_with(WITNESS)) {
+            drop(end_witnesses(virsh, domain.id).await);
         }
         let disk = |found: &DiskImage| {
             // libvirt leaves the node of the format out where that is raw, since 10.0.
@@ -132,14 +139,21 @@ impl Memory {
         Ok(exports)
     }
 
-    /// Adds the bitmaps of all `marks` to the bitmap `name` in each scratch file of the open job.
-    pub(in crate::libvirt) async fn save(&self, virsh: &Virsh, marks: &[Recorded], name: &str) -> Result<(), Failure> {
-        let scratch = scratch_nodes(virsh, self.vm).await?;
-        let both = scratch.iter().filter_map(|(disk, scratch)| Some((&self.disks.get(disk)?.0, scratch)));
-        let merges: Vec<_> = both
-            .flat_map(|(top, scratch)| marks.iter().map(move |mark| merge(top, &mark.checkpoint, scratch, name)))
-            .collect();
-        monitor::together(virsh, self.vm, merges).await
+    /// From now on, the bitmap `name` in the witness of each of `disks` covers all writes since any of `marks`.
+    pub(super) async fn witness(
+        &self,
+        virsh: &Virsh,
+        disks: impl Iterator<Item = &String>,
+        marks: &[Recorded],
+        name: &str,
+    ) -> Result<(), Failure> {
+        let mut actions = Vec::new();
+        for (disk, (top, _)) in disks.filter_map(|disk| self.disks.get_key_value(disk)) {
+            let witness = format!("{WITNESS}{disk}");
+            actions.push(("blockdev-backup", json!({ "job-id": witness, "device": top, "target": witness, "sync": "none" })));
+            actions.extend(marks.iter().map(|mark| merge(top, &mark.checkpoint, &witness, name)));
+        }
+        monitor::together(virsh, self.vm, actions).await
     }
 
     /// Landfall's bitmaps that no mark among `kept` names, each with its node.
@@ -179,6 +193,21 @@ pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &
     match removed.await {
         Err(failure @ Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }) => Err(failure),
         _ => Ok(()),
+    }
+}
+
+/// Ends the jobs that record the writes of a shutdown of `vm`. Fails only if it is worth another try.
+pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
+    let ended = async {
+        for node in named_nodes(virsh, vm).await?.into_iter().filter(|node| node.name.starts_with(WITNESS)) {
+            drop(monitor::run(virsh, vm, "job-cancel", json!({ "id": node.name })).await);
+            monitor::run(virsh, vm, "blockdev-del", json!({ "node-name": node.name })).await?;
+        }
+        Ok(())
+    };
+    match ended.await {
+        Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
+        ended => ended,
     }
 }
 

@@ -20,9 +20,20 @@ pub(in crate::libvirt) async fn learn(host: &Host, known: &Entry) -> Option<Gues
         // Each command past libvirt makes it call the VM tainted.
         if host.uses_monitor && !agent.runs_programs().await? {
             network.readdressing = Readdressing::NoExec;
-        } else if host.uses_monitor && !programs::is_windows(&agent.system().await?) {
+        } else if host.uses_monitor && programs::is_windows(&agent.system().await?) {
+            let leasing = programs::leasing(agent).await.unwrap_or_default();
+            for adapter in network.adapters.iter_mut().filter(|adapter| leasing.contains(&adapter.mac)) {
+                std::mem::swap(&mut adapter.fixed, &mut adapter.leased);
+            }
+        } else if host.uses_monitor {
             let ran = agent.run("/bin/sh", &[], &programs::script_that_reads(&domain.adapters)).await.ok()?;
-            network.adapters = programs::reported(&ran.output);
+            let reported = programs::reported(&ran.output);
+            let has_address = |one: &GuestAdapter| !one.fixed.addresses.is_empty() || !one.leased.addresses.is_empty();
+            // SELinux in a Red Hat guest lets its agent run a shell, but not `ip`.
+            match reported.iter().any(has_address) || !network.adapters.iter().any(has_address) {
+                true => network.adapters = reported,
+                false => network.readdressing = Readdressing::NoExec,
+            }
         }
     }
     if network.readdressing != Readdressing::ByAgent && has_seed(known).await {

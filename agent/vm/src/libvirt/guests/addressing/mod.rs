@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Adapter, HostAddress};
+use landfall_proto::model::{Adapter, Family, HostAddress};
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
@@ -177,6 +177,11 @@ impl Tried {
         let Some(system) = agent.system().await else { return };
         let calls = match programs::is_windows(&system) {
             true => {
+                if let Err(why) = refuse_leases(agent, adapters).await {
+                    self.why = why;
+                    self.count += 1;
+                    return;
+                }
                 programs::netsh(adapters, found).into_iter().map(|words| ("netsh.exe", words, String::new())).collect()
             }
             false => vec![("/bin/sh", Vec::new(), programs::script_that_sets(adapters, is_late))],
@@ -191,5 +196,15 @@ impl Tried {
             }
         }
         self.count += 1;
+    }
+}
+
+/// `netsh` switches DHCP off for good, and the guest would come home without it.
+async fn refuse_leases(agent: GuestAgent<'_>, adapters: &[Adapter]) -> Result<(), String> {
+    let leasing = programs::leasing(agent).await?;
+    let is_changed = |adapter: &&Adapter| !adapter.network.of(Family::Ipv4).addresses.is_empty();
+    match adapters.iter().filter(is_changed).find(|adapter| leasing.contains(&adapter.mac)) {
+        Some(adapter) => Err(format!("its adapter {} uses DHCP, which Windows cannot leave for one boot", adapter.mac)),
+        None => Ok(()),
     }
 }

@@ -105,7 +105,8 @@ by_networkd() {
 by_hand() {
   ip link set "$name" up || return
   for family in $families; do
-    for file in "/run/dhclient${family#4}.$name.pid" "/run/udhcpc.$name.pid" "/run/dhcpcd/$name-$family.pid"; do
+    for file in "/run/dhclient${family#4}.$name.pid" "/run/udhcpc.$name.pid" "/run/dhcpcd/$name-$family.pid" \
+      "/run/dhcpcd/$name.pid"; do
       [ ! -s "$file" ] || kill -KILL "$(cat "$file")"
     done
     ip -$family address flush dev "$name" scope global

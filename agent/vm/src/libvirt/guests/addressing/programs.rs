@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use landfall_proto::model::{Adapter, Addresses, Family, GuestAdapter, HostAddress};
 
+use crate::libvirt::guests::guest_agent::GuestAgent;
+
 /// The functions for Linux. Only addresses and hardware addresses are put into their calls.
 const SCRIPT: &str = include_str!("network.sh");
 /// The script's exit code while the guest is still configuring its network.
@@ -56,6 +58,17 @@ pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
     let gives: String = given().map(give).collect();
     // In braces, the shell has read all before a program could read its input.
     format!("{SCRIPT}\n{{\n{wait}failed=0\nask_servers {servers}\n{gives}exit $failed\n}} </dev/null\n")
+}
+
+/// The hardware addresses of the adapters that a Windows guest has set to DHCP. `netsh` would tell them in its own language.
+pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String> {
+    let command = "Get-CimInstance Win32_NetworkAdapterConfiguration -Filter DHCPEnabled=True -ErrorAction Stop \
+                   | ForEach-Object MACAddress";
+    let ran = agent.run("powershell.exe", &["-NoProfile", "-NonInteractive", "-Command", command].map(str::to_owned), "").await?;
+    match ran.code {
+        0 => Ok(ran.output.split_whitespace().map(str::to_ascii_lowercase).collect()),
+        code => Err(format!("powershell.exe ended with {code}: {}", ran.last_words)),
+    }
 }
 
 /// The arguments of each call of `netsh`. It cannot set name servers for one boot alone.

@@ -26,6 +26,18 @@ pub(super) const ATTACHMENT: [&str; 15] = [
     "route",
 ];
 
+/// The first libvirt that gives a port of a Linux bridge its VLAN.
+const TAGS_ON_BRIDGES_SINCE: (u32, u32) = (11, 0);
+
+/// The port group or the only VLAN of `adapter`.
+fn lane_of(adapter: &Element) -> Option<String> {
+    let tag = match adapter.all("vlan/tag")[..] {
+        [only] if adapter.of_child("vlan", "trunk") != Some("yes") => only.get("id"),
+        _ => None,
+    };
+    tag.or(adapter.of_child("source", "portgroup")).map(str::to_owned)
+}
+
 pub(super) fn mac_of(adapter: &Element) -> String {
     adapter.of_child("mac", "address").unwrap_or_default().to_ascii_lowercase()
 }
@@ -88,17 +100,31 @@ impl Deriving<'_> {
         if is_own && self.network(&kind, &name, is_switch).is_some_and(|(found, _)| found == kind) {
             return;
         }
-        let here = self.host.name_of(&name);
+        // The operator may have named a network that is this VLAN or port group.
+        let lane = lane_of(adapter).map(|lane| format!("{name}/{lane}"));
+        let own_network = lane.as_ref().and_then(|lane| self.host.renamed.get(lane));
+        if own_network.is_some() {
+            adapter.remove(&["vlan"]);
+            adapter.ensure("source").unset(&["portgroup"]);
+        }
+        let here = own_network.map_or(self.host.name_of(&name), String::as_str);
         if !is_own && !self.terms.networks.allows(here) {
             self.note_forbidden(&mac, here);
             return unplug(adapter);
         }
         // One that the operator has named is taken for a bridge of Open vSwitch if it is none of the kernel's.
-        let Some((kind_now, key)) = self.network(&kind, here, is_switch || self.host.renamed.contains_key(&name))
-        else {
+        let is_named = own_network.is_some() || self.host.renamed.contains_key(&name);
+        let Some((kind_now, key)) = self.network(&kind, here, is_switch || is_named) else {
+            if is_own {
+                self.miss_own_network(&mac, here);
+            }
             self.note_unconnected(&mac, &format!("this node has no network {}", quoted(here)), Some(&name));
             return unplug(adapter);
         };
+        if let Some(why) = self.loses_lane(adapter, kind_now, here) {
+            self.note_unconnected(&mac, &why, lane.as_deref());
+            return unplug(adapter);
+        }
         // With the same kind, how it is attached stays: a mode, or a group of ports.
         if kind != kind_now {
             adapter.remove(&["source"]);
@@ -113,6 +139,32 @@ impl Deriving<'_> {
             adapter.remove(&["virtualport"]);
             adapter.children.extend(is_switch_now.then(|| Element::new("virtualport").with("type", "openvswitch")));
         }
+    }
+
+    /// Why `adapter` would not be in its VLAN or port group, if it joined the network `name` as `kind`.
+    fn loses_lane(&self, adapter: &Element, kind: &str, name: &str) -> Option<String> {
+        let host = self.host;
+        let network = host.described.get(name).filter(|_| kind == "network");
+        if let Some(group) = adapter.of_child("source", "portgroup")
+            && network.is_none_or(|network| !network.groups.contains(group))
+        {
+            return Some(format!("{} has no port group {} on this node", quoted(name), quoted(group)));
+        }
+        let filters = |bridge: &str| host.version >= TAGS_ON_BRIDGES_SINCE && host.filtering.contains(bridge);
+        let takes_tags = match kind {
+            "bridge" => host.interfaces.contains(name) || filters(name),
+            "direct" => adapter.of_child("source", "mode") == Some("passthrough"),
+            _ => network.is_some_and(|one| one.is_switch || one.is_card || one.bridge.as_deref().is_some_and(filters)),
+        };
+        (adapter.child("vlan").is_some() && !takes_tags).then(|| {
+            format!("{} takes no VLAN tags on this node: that needs Open vSwitch, or libvirt 11 and `vlan_filtering`", quoted(name))
+        })
+    }
+
+    /// A VM that comes home must not lose an adapter because a network is down for a moment.
+    fn miss_own_network(&mut self, mac: &str, name: &str) {
+        let message = format!("the network {} of adapter {} is not active on this node", quoted(name), quoted(mac));
+        self.missing("network_inactive", message, &format!("start it: `virsh net-start {}`, or bring that bridge up", quoted(name)));
     }
 
     /// How an adapter of `kind` joins what is called `name` here: its kind, and the attribute for the name.

@@ -69,11 +69,6 @@ impl Deriving<'_> {
             let remedy = "install the QEMU version of the other site on this node if the guest must not notice";
             self.note("machine_type", message, remedy);
         }
-        if let Some(processor) = domain.child_mut("cpu").filter(|cpu| !self.own && cpu.is("mode", &["custom"])) {
-            // Else the VM does not start where a feature is missing.
-            processor.set("check", "none");
-            processor.all_mut("model").into_iter().for_each(|model| model.set("fallback", "allow"));
-        }
     }
 
     /// Processors and memory nodes that only the other host has.
@@ -87,15 +82,7 @@ impl Deriving<'_> {
         }
         let has_foreign_node = |tuning: &Element| tuning.children.iter().any(|part| is_beyond(part, "nodeset", nodes));
         domain.children.retain(|element| element.name != "numatune" || !has_foreign_node(element));
-        let is_changed = *domain != before;
-        let backing = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some());
-        if let Some(backing) = backing.filter(|_| !self.host.huge_pages) {
-            backing.remove(&["hugepages"]);
-            let message =
-                "the VM's memory was made of huge pages, which this node has not set aside: it has usual ones";
-            self.note("huge_pages", message.to_owned(), "`virsh allocpages 2048 COUNT` sets some aside on this node");
-        }
-        if is_changed {
+        if *domain != before {
             let message = "the VM was bound to processors or memory that this node does not have: it may use all here";
             let remedy = format!("bind it anew if it must be: `virsh vcpupin {}` shows how it is", self.wanted.id);
             self.note("placement", message.to_owned(), &remedy);

@@ -1,0 +1,116 @@
+//! Guest agents that start during a backup job. libvirt waits 30 s for the job, then drops the event, and never speaks to them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::VmId;
+use landfall_proto::{Class, Refusal};
+use parking_lot::Mutex;
+use roxmltree::Document;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::instant::Note;
+use crate::libvirt::daemon::monitor;
+use crate::libvirt::daemon::virsh::ASK;
+use crate::libvirt::domain::AGENT;
+use crate::libvirt::host::{DomainState, Host};
+use crate::xml::child;
+
+/// For how long after a boot no job begins, unless the agent has started.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);
+/// For how long a question about a guest shows that a run waits for it.
+const AWAITED_FOR: Duration = Duration::from_secs(20);
+/// A shorter job cannot have cost the event.
+const LONG_JOB: Duration = Duration::from_secs(29);
+
+/// The guests of this host whose agent libvirt has not seen.
+#[derive(Debug, Default)]
+pub(in crate::libvirt) struct AgentStarts(Mutex<BTreeMap<VmId, Absent>>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Absent {
+    /// libvirt's number of the VM's run.
+    run: Option<u32>,
+    /// When a run has last asked whether the guest has booted.
+    awaited: Option<Instant>,
+    /// When the last job began.
+    job: Option<Instant>,
+    /// Whether a long job has ended since QEMU was asked.
+    may_be_lost: bool,
+    is_lost: bool,
+}
+
+impl AgentStarts {
+    /// A run waits for the guest of `vm`, in its `run`.
+    pub(in crate::libvirt) fn awaited(&self, vm: VmId, run: Option<u32>) {
+        self.change(vm, run, |absent| absent.awaited = Some(Instant::now()));
+    }
+
+    fn change(&self, vm: VmId, run: Option<u32>, change: impl FnOnce(&mut Absent)) -> Absent {
+        let mut all = self.0.lock();
+        let absent = all.entry(vm).or_default();
+        if absent.run != run {
+            *absent = Absent { run, ..Absent::default() };
+        }
+        change(absent);
+        *absent
+    }
+
+    /// Refuses a job while the agent of `seen` is about to start, and looks whether the last job has cost it.
+    pub(in crate::libvirt) async fn before_job(
+        &self,
+        host: &Host,
+        seen: &DomainState,
+        since_boot: Option<Duration>,
+    ) -> Result<(), Refusal> {
+        let (vm, run) = (seen.domain.id, seen.domain.run);
+        if !seen.domain.has_agent || run.is_none() {
+            self.0.lock().remove(&vm);
+            return Ok(());
+        }
+        let absent = self.change(vm, run, |absent| absent.job = Some(Instant::now()));
+        let is_lost = match (seen.is_agent_connected, absent.may_be_lost && host.uses_monitor) {
+            (true, _) => false,
+            (false, true) => is_open_unseen(host, vm).await.unwrap_or(false),
+            (false, false) => absent.is_lost,
+        };
+        self.change(vm, run, |absent| *absent = Absent { is_lost, may_be_lost: false, ..*absent });
+        let boots = since_boot.is_some_and(|since| since < STARTS_WITHIN);
+        let is_awaited = absent.awaited.is_some_and(|asked| asked.elapsed() < AWAITED_FOR);
+        if seen.is_agent_connected || is_lost || !seen.state.starts_with("running") || !(boots || is_awaited) {
+            return Ok(());
+        }
+        let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
+        Err(Refusal::new(Class::Failed, "vm_busy", message).remedy("no action is needed: it is read once it has booted"))
+    }
+
+    pub(in crate::libvirt) fn job_ends(&self, vm: VmId) {
+        if let Some(absent) = self.0.lock().get_mut(&vm) {
+            absent.may_be_lost |= absent.job.is_some_and(|begun| begun.elapsed() >= LONG_JOB);
+        }
+    }
+
+    /// The agents that are lost.
+    pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
+        let note = |vm: &VmId| Note {
+            vm: *vm,
+            code: "guest_agent_lost".to_owned(),
+            message: "its guest agent has started while a recovery point was read, and libvirt has missed that".to_owned(),
+            remedy: "restart the agent in the guest, or libvirt's daemon: `systemctl restart libvirtd` leaves the VMs running"
+                .to_owned(),
+        };
+        self.0.lock().iter().filter(|(_, absent)| absent.is_lost).map(|(vm, _)| note(vm)).collect()
+    }
+}
+
+/// Whether QEMU says that the guest has opened its agent's channel, and libvirt still says that it has not.
+async fn is_open_unseen(host: &Host, vm: VmId) -> Option<bool> {
+    let devices = monitor::run(&host.virsh, vm, "query-chardev", json!({})).await.ok()?;
+    let xml = host.virsh.run(ASK, &["dumpxml", &vm.to_string()]).await.ok()?;
+    let domain = Document::parse(&xml).ok()?;
+    let target = domain.descendants().find(|node| node.has_tag_name("target") && node.attribute("name") == Some(AGENT))?;
+    let label = format!("char{}", child(target.parent()?, "alias")?.attribute("name")?);
+    let is_open = |device: &Value| device["label"] == label && device["frontend-open"] == true;
+    Some(target.attribute("state") != Some("connected") && devices.as_array()?.iter().any(is_open))
+}

@@ -1,0 +1,121 @@
+//! A host with other processors, other switches and another time zone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::networks::Network;
+use super::tests::{Case, vm};
+use super::*;
+
+fn set(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+fn derived(case: &Case) -> (Element, Vec<String>) {
+    let derived = case.derive();
+    (Element::domain(&derived.xml).unwrap(), derived.notes.into_iter().map(|note| note.code).collect())
+}
+
+#[test]
+fn an_unknown_processor_becomes_the_hosts_and_an_unknown_feature_is_left_out() {
+    let processor = "<cpu mode='custom' match='exact'><model>Zen9</model><topology sockets='1' cores='2' threads='1'/>\
+                     <feature policy='require' name='avx'/><feature policy='require' name='avx99'/></cpu>";
+    let mut case = Case::of(&vm(processor, ""));
+    case.host.offers.cpu_features = set(&["avx"]);
+    let (domain, notes) = derived(&case);
+    assert_eq!((domain.all("cpu/feature").len(), notes), (1, vec!["cpu_features".to_owned()]));
+    case.host.offers.cpu_models = set(&["qemu64"]);
+    let (domain, notes) = derived(&case);
+    assert_eq!((domain.of_child("cpu", "mode"), notes), (Some("host-model"), vec!["cpu_model".to_owned()]));
+    assert_eq!(Vec::from_iter(domain.child("cpu").unwrap().children.iter().map(|part| &*part.name)), ["topology"]);
+}
+
+#[test]
+fn windows_keeps_the_enlightenments_that_the_host_has() {
+    let features = "<features><hyperv><vapic state='on'/><evmcs state='on'/><avic state='on'/></hyperv></features>";
+    let kept = |vendor: &str, version, listed: &[&str]| {
+        let mut case = Case::of(&vm(features, ""));
+        (case.host.offers.vendor, case.host.version) = (vendor.to_owned(), version);
+        case.host.offers.enlightenments = set(listed);
+        derived(&case).0.all("features/hyperv")[0].children.iter().map(|part| part.name.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(kept("Intel", (9, 0), &[]), ["vapic", "evmcs", "avic"]);
+    assert_eq!(kept("AMD", (8, 0), &[]), ["vapic"]);
+    assert_eq!(kept("AMD", (11, 3), &["vapic", "avic"]), ["vapic", "avic"]);
+}
+
+#[test]
+fn huge_pages_are_counted_by_their_size() {
+    let memory = "<memory unit='GiB'>4</memory><memoryBacking><hugepages><page size='1' unit='G'/></hugepages></memoryBacking>";
+    let has_them = |free: &[(u64, u64)]| {
+        let mut case = Case::of(&vm(memory, ""));
+        (case.host.huge_pages, case.host.offers.free_huge_pages) = (true, free.iter().copied().collect());
+        !derived(&case).0.all("memoryBacking/hugepages").is_empty()
+    };
+    assert!(has_them(&[(1 << 20, 4)]));
+    assert!(!has_them(&[(1 << 20, 3), (2048, 9000)]));
+}
+
+#[test]
+fn an_adapter_is_in_its_vlan_or_on_no_network() {
+    let tagged = "<interface type='bridge'><source bridge='br0'/><vlan><tag id='20'/></vlan></interface>";
+    let grouped = "<interface type='network'><source network='default' portgroup='dmz'/></interface>";
+    let joins = |adapter: &str, change: fn(&mut Host)| {
+        let mut case = Case::of(&vm("", adapter));
+        change(&mut case.host);
+        let (domain, notes) = derived(&case);
+        let adapter = domain.all("devices/interface")[0];
+        assert_eq!(adapter.is("type", &["ethernet"]), notes == ["adapter_unconnected"]);
+        let source = adapter.child("source")?.attributes.iter().map(|(_, value)| value.as_str());
+        Some(source.chain(adapter.all("vlan/tag").iter().filter_map(|tag| tag.get("id"))).collect::<Vec<_>>().join(" "))
+    };
+    assert_eq!(joins(tagged, |_| {}), None);
+    assert_eq!(joins(tagged, |host| host.version = (11, 0)), None, "the bridge would ignore the tag");
+    let filters = |host: &mut Host| (host.version, host.filtering) = ((11, 0), set(&["br-dr"]));
+    assert_eq!(joins(tagged, filters).unwrap(), "br-dr 20");
+    assert_eq!(joins(tagged, |host| _ = host.renamed.insert("br0".into(), "ovs0".into())).unwrap(), "ovs0 20");
+    assert_eq!(joins(tagged, |host| _ = host.renamed.insert("br0/20".into(), "br-dr".into())).unwrap(), "br-dr");
+    assert_eq!(joins(grouped, |_| {}), None);
+    let has_group = |host: &mut Host| {
+        host.described = BTreeMap::from([("default".to_owned(), Network { groups: set(&["dmz"]), ..Network::default() })]);
+    };
+    assert_eq!(joins(grouped, has_group).unwrap(), "dmz default");
+}
+
+#[test]
+fn a_vm_does_not_come_home_by_plan_while_its_network_is_down() {
+    let xml = vm("", "<interface type='network'><mac address='52:54:00:00:00:01'/><source network='lab'/></interface>");
+    let mut case = Case::of(&xml);
+    case.terms.retired = Some(xml);
+    assert_eq!(Case::codes(&case.derive().missing), ["network_inactive"]);
+    case.host.networks.insert("lab".to_owned());
+    assert!(case.derive().missing.is_empty());
+}
+
+#[test]
+fn a_clock_in_local_time_keeps_its_zone_which_is_never_a_path() {
+    let zone = |named: &str| {
+        let mut case = Case { has: |_| true, ..Case::of(&vm("<clock offset='localtime'/>", "")) };
+        case.host.time_zone = Some("UTC".to_owned());
+        case.machine.files.insert(clock::TIME_ZONE.to_owned(), named.into());
+        let (domain, notes) = derived(&case);
+        (clock::zone_of(&domain, None), notes.len())
+    };
+    assert_eq!(zone("America/Phoenix"), (Some("America/Phoenix".to_owned()), 1));
+    assert_eq!(zone("UTC"), (None, 0));
+    assert_eq!([zone("../../etc/shadow"), zone("/etc/shadow"), zone("")], [(None, 1), (None, 1), (None, 1)]);
+}
+
+#[test]
+fn a_trial_shares_no_address_and_no_memory_with_its_vm_and_passes_no_frame() {
+    let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='br0'/></interface>\
+                    <interface type='direct'><mac address='52:54:00:00:00:02'/><source dev='ovs0' mode='bridge'/></interface>";
+    let mut case = Case::of(&vm("<memoryBacking><hugepages/><locked/></memoryBacking>", adapters));
+    case.host.huge_pages = true;
+    let failed_over = derived(&case).0;
+    case.wanted.role.part = VmRole::Test;
+    let trial = trial::trial(derived(&case).0, &failed_over, &case.host);
+    assert!(trial.child("memoryBacking").unwrap().children.is_empty() && trial.child("metadata").is_none());
+    let adapters = trial.all("devices/interface");
+    assert!(adapters.iter().all(|one| one.child("mac").is_none() && one.of_child("link", "state") == Some("down")));
+    assert_eq!(Vec::from_iter(adapters.iter().map(|one| one.get("type").unwrap())), ["bridge", "ethernet"]);
+}

@@ -1,0 +1,114 @@
+//! What only makes a VM faster is left out where this host lacks it: a slower VM is better than none.
+
+use landfall_proto::refusal::quoted;
+
+use super::tree::Element;
+use super::{Deriving, listed};
+
+/// The enlightenments that libvirt has learnt late, with the version that first takes each (its `formatdomain` page).
+const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] = [("avic", (8, 10)), ("emsr_bitmap", (10, 7)), ("xmm_input", (10, 7))];
+/// The first libvirt that takes `<direct>` and `<extended>` within `<tlbflush>`.
+const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
+/// The first libvirt that takes the panic device `pvpanic`.
+const PVPANIC_SINCE: (u32, u32) = (9, 1);
+/// The size of a huge page that names none, in KiB.
+const USUAL_HUGE_PAGE: u64 = 2048;
+
+/// A size in one of libvirt's units, in KiB.
+fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
+    let unit = unit.unwrap_or("KiB").to_ascii_lowercase();
+    let power = "bkmgt".find(unit.chars().next()?)? as u32;
+    let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
+    Some(number.trim().parse::<u64>().ok()?.checked_mul(base.pow(power))?.div_ceil(1024))
+}
+
+impl Deriving<'_> {
+    pub(super) fn speed(&mut self, domain: &mut Element) {
+        domain.all_mut("cpu").into_iter().for_each(|processor| self.processor(processor));
+        domain.all_mut("features/hyperv").into_iter().for_each(|all| self.enlightenments(all));
+        self.huge_pages(domain);
+        self.panic_devices(domain.ensure("devices"));
+    }
+
+    fn processor(&mut self, processor: &mut Element) {
+        let offers = &self.host.offers;
+        let is_unknown = |model: &String| !offers.cpu_models.is_empty() && !offers.cpu_models.contains(model);
+        let is_custom = processor.get("mode").is_none_or(|mode| mode == "custom");
+        let model = processor.child("model").filter(|_| is_custom).map(|model| model.text.trim().to_owned());
+        if let Some(model) = model.filter(is_unknown) {
+            processor.unset(&["match"]);
+            processor.set("mode", "host-model");
+            processor.remove(&["model", "vendor", "feature"]);
+            let message = format!("the CPU model {} is not known on this node: the VM gets the node's own", quoted(&model));
+            self.note("cpu_model", message, "install the libvirt and QEMU of the other site here if the guest must not notice");
+        }
+        let is_x86 = self.host.architecture == "x86_64" && !offers.cpu_features.is_empty();
+        let is_lacking = |part: &mut Element| {
+            is_x86 && part.name == "feature" && part.get("name").is_some_and(|name| !offers.cpu_features.contains(name))
+        };
+        let lacking = processor.children.extract_if(.., is_lacking).filter(|feature| !feature.is("policy", &["disable", "forbid"]));
+        let lacking: Vec<String> = lacking.filter_map(|feature| feature.get("name").map(str::to_owned)).collect();
+        if !lacking.is_empty() {
+            let message = format!("these CPU features are not known on this node, and are left out: {}", listed(&lacking));
+            self.note("cpu_features", message, "install the libvirt of the other site here if the guest needs them");
+        }
+        if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
+            // Else the VM does not start where a feature is missing.
+            processor.set("check", "none");
+            processor.all_mut("model").into_iter().for_each(|model| model.set("fallback", "allow"));
+        }
+    }
+
+    fn enlightenments(&mut self, all: &mut Element) {
+        let host = self.host;
+        let is_lacking = |part: &mut Element| {
+            let is_too_new = ENLIGHTENMENTS_SINCE.iter().any(|(name, since)| part.name == *name && host.version < *since);
+            let is_unlisted = match host.offers.enlightenments.is_empty() {
+                // It is part of Intel's virtualization.
+                true => part.name == "evmcs" && host.offers.vendor != "Intel",
+                false => !host.offers.enlightenments.contains(&part.name),
+            };
+            is_too_new || (is_unlisted && part.is("state", &["on"]))
+        };
+        let lacking = all.children.extract_if(.., is_lacking).filter(|part| part.is("state", &["on"]));
+        let lacking: Vec<String> = lacking.map(|part| part.name).collect();
+        if host.version < TLB_OPTIONS_SINCE {
+            all.all_mut("tlbflush").into_iter().for_each(|flush| flush.children.clear());
+        }
+        if !lacking.is_empty() {
+            let message = format!("this node lacks these Hyper-V enlightenments, so they are left out: {}", listed(&lacking));
+            self.note("enlightenments", message, "no action is needed: Windows runs without them, at most a little slower");
+        }
+    }
+
+    fn huge_pages(&mut self, domain: &mut Element) {
+        let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
+        let Some(backing) = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some()) else {
+            return;
+        };
+        let size = backing.all("hugepages/page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
+        let size = size.filter(|size| *size > 0).unwrap_or(USUAL_HUGE_PAGE);
+        let needed = memory.div_ceil(size);
+        let all_free = &self.host.offers.free_huge_pages;
+        let free = all_free.get(&size).copied().unwrap_or(0);
+        if self.host.huge_pages && (free >= needed || all_free.is_empty()) {
+            return;
+        }
+        backing.remove(&["hugepages"]);
+        let message = format!("the VM's memory is {needed} huge pages of {size} KiB, and this node has {free} free: it gets usual ones");
+        self.note("huge_pages", message, &format!("`virsh allocpages {size} {needed} --add` sets them aside on this node"));
+    }
+
+    fn panic_devices(&mut self, devices: &mut Element) {
+        let host = self.host;
+        let is_lacking = |model: &str| match host.offers.panic_models.is_empty() {
+            true => model == "pvpanic" && host.version < PVPANIC_SINCE,
+            false => !host.offers.panic_models.contains(model),
+        };
+        let lacking = devices.children.extract_if(.., |device| device.name == "panic" && device.get("model").is_some_and(is_lacking));
+        if let Some(model) = lacking.last().as_ref().and_then(|device| device.get("model")) {
+            let message = format!("this node has no panic device {}, so the VM starts without it", quoted(model));
+            self.note("panic_device", message, "no action is needed: libvirt is only not told when the guest crashes");
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The domain by which a host tries whether a VM would start. It shares nothing with the VM, and its guest never runs.
+
+use super::adapters::unplug;
+use super::tree::Element;
+use crate::libvirt::replicas::host::Host;
+
+/// Makes a trial of `test`, the domain of a test failover. It gets the adapters of `failed_over`.
+pub(in crate::libvirt::replicas) fn trial(mut test: Element, failed_over: &Element, host: &Host) -> Element {
+    test.remove(&["metadata", "title", "description", "genid"]);
+    for backing in test.all_mut("memoryBacking") {
+        backing.remove(&["hugepages", "locked", "allocation"]);
+    }
+    let devices = test.ensure("devices");
+    for adapter in devices.all_mut("interface") {
+        let is_it = |other: &&Element| other.child("mac") == adapter.child("mac");
+        if let Some(joined) = failed_over.all("devices/interface").into_iter().find(is_it) {
+            join_without_link(adapter, joined, host);
+        }
+        adapter.remove(&["mac"]);
+    }
+    for backend in devices.all_mut("tpm/backend") {
+        backend.unset(&["persistent_state"]);
+    }
+    for display in devices.all_mut("graphics").into_iter().filter(|display| display.is("type", &["vnc", "spice"])) {
+        *display = Element::new("graphics").with("type", display.get("type").unwrap_or_default());
+        display.children.push(Element::new("listen").with("type", "none"));
+    }
+    test
+}
+
+/// Has `adapter` join what `joined` joins, if that is a plain bridge or a network on one. Nothing passes its link.
+fn join_without_link(adapter: &mut Element, joined: &Element, host: &Host) {
+    unplug(adapter);
+    let key = joined.get("type").unwrap_or_default();
+    let Some(name) = joined.of_child("source", key) else { return };
+    let is_plain = match key {
+        "bridge" => host.bridges.contains(name),
+        "network" => host.described.get(name).is_some_and(|one| one.bridge.is_some() && !one.is_switch),
+        _ => false,
+    };
+    if is_plain {
+        let mut source = Element::new("source").with(key, name);
+        joined.of_child("source", "portgroup").into_iter().for_each(|group| source.set("portgroup", group));
+        adapter.set("type", key);
+        // A port changes the MTU of its bridge.
+        adapter.remove(&["mtu"]);
+        adapter.children.push(source);
+        adapter.children.extend(joined.child("vlan").cloned());
+    }
+}

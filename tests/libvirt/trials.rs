@@ -1,0 +1,58 @@
+//! The other host judges a definition on a quiet day (R19).
+
+use std::fs;
+
+use landfall_kit::process::eventually;
+
+use crate::machine::{Disk, Machine, path};
+use crate::site;
+use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, replicated};
+
+/// What `virt-install --print-xml` writes, with `FOLDER` for that of the disk.
+const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/virt-install");
+
+#[test]
+fn a_definition_that_the_other_host_cannot_start_is_named_by_day_and_refuses_a_move() {
+    let Some(site) = site("a definition that does not start", &["p1", "r1"]) else { return };
+    let (r, p) = clusters(&site);
+    let machine = Machine::at(&site, &site.hosts()[0], MAIL);
+    let image = machine.image("vda", "8M");
+    let define = |model: &str| {
+        let adapter = format!("<interface type='bridge'><source bridge='br0'/><model type='{model}'/></interface>");
+        let uuid = machine.host.try_virsh(&["domuuid", MAIL]).map(|uuid| format!("<uuid>{}</uuid>", uuid.trim()));
+        let xml = crate::machine::xml(MAIL, &[Disk::of("vda", &image)], &adapter);
+        let xml = xml.replace("</name>", &format!("</name>{}", uuid.unwrap_or_default()));
+        machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
+    };
+    define("e9000");
+    replicated(&r, &p);
+    allow_return(&p);
+    eventually(LONG, "doctor to name the adapter", || {
+        let said = r.first().call(["doctor"]).stdout;
+        if said.contains("does not start") && said.contains("e9000") { Ok(()) } else { Err(said) }
+    });
+    let refused = p.first().try_cli(["failover", "planned", MAIL, "--yes"]).unwrap_err();
+    assert!(format!("{refused:?}").contains("trial_failed"), "{refused:?}");
+
+    define("virtio");
+    eventually(LONG, "the move", || p.first().try_cli(["failover", "planned", MAIL, "--yes", "--timeout", "2m"]));
+    assert!(!site.hosts()[1].virsh(&["list", "--all", "--name"]).contains("landfall-trial"));
+}
+
+#[test]
+fn what_virt_install_writes_passes_its_trial_and_starts() {
+    let Some(site) = site("the definitions of virt-install", &["p1", "r1"]) else { return };
+    let (r, p) = clusters(&site);
+    allow_return(&p);
+    for name in ["debian", "freebsd", "rhel", "windows"] {
+        let machine = Machine::at(&site, &site.hosts()[0], name);
+        machine.image("disk", "8M");
+        let xml = fs::read_to_string(format!("{DEFINITIONS}/{name}.xml")).unwrap().replace("FOLDER", path(&machine.folder));
+        machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
+        eventually(LONG, name, || p.first().try_cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]));
+        eventually(LONG, name, || p.first().try_cli(["failover", "planned", name, "--yes", "--timeout", "2m"]));
+        let said = r.first().call(["doctor"]).stdout;
+        assert!(!said.contains("could not try"), "{said}");
+        site.hosts()[1].virsh(&["destroy", name]);
+    }
+}
