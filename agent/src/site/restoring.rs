@@ -17,6 +17,7 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
 
 use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
@@ -131,7 +132,11 @@ async fn from_here(parts: &Parts, state: &State, vm: VmId, arrival: Arrival, whi
     let rewind = history::rewind(parts, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes: Vec::new() })
+    let then = rewinding::disks_here(parts, vm, point.sequence).await?;
+    let now = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks).map(|disk| &disk.target);
+    let later = now.filter(|disk| is_disk_of_guest(disk.as_str()) && !then.contains(disk));
+    let notes = later.map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays")).collect();
+    Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
 }
 
 /// The newest point by `time` that the VM descends from.
@@ -143,6 +148,7 @@ async fn own_point(
     time: UnixMillis,
 ) -> Result<Point, Refusal> {
     arrival.refuse_later(vm, time)?;
+    dating::refuse_given_up_stay(state, vm, time)?;
     let point = rewinding::made_here(parts, vm, Which::Before(time)).await?;
     dating::refuse_during_stay(state, vm, time, &point)?;
     match arrival.from.filter(|from| *from < point.sequence) {

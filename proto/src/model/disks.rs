@@ -13,15 +13,15 @@ pub struct DiskId {
     pub place: u16,
 }
 
-/// A hash of the path of an image.
+/// A hash of the path and the size of an image. A new disk often gets the path of one that was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageName(pub [u8; 8]);
 
 impl ImageName {
-    /// That of the image at `path`.
-    pub fn of(path: &std::path::Path) -> Self {
+    /// That of the image at `path`, whose disk has `bytes`.
+    pub fn of(path: &std::path::Path, bytes: u64) -> Self {
         let mut name = [0; 8];
-        blake3::Hasher::new().update(path.as_os_str().as_encoded_bytes()).finalize_xof().fill(&mut name);
+        blake3::Hasher::new().update(path.as_os_str().as_encoded_bytes()).update(&bytes.to_be_bytes()).finalize_xof().fill(&mut name);
         Self(name)
     }
 }

@@ -122,7 +122,7 @@ fn changes() -> Vec<SiteChange> {
 fn seen_disks() -> Vec<SeenDisk> {
     vec![SeenDisk {
         target: "vda".parse().unwrap(),
-        image: Some(ImageName::of("/db.qcow2".as_ref())),
+        image: Some(ImageName::of("/db.qcow2".as_ref(), 9)),
         keeps_data: true,
     }]
 }

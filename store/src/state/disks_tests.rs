@@ -9,7 +9,7 @@ use crate::state::fixture::{Bench, name};
 use crate::state::reversal_tests::{it, replica};
 
 pub(in crate::state) fn seen(target: &str, image: &str, keeps_data: bool) -> SeenDisk {
-    SeenDisk { target: name(target), image: Some(ImageName::of(image.as_ref())), keeps_data }
+    SeenDisk { target: name(target), image: Some(ImageName::of(image.as_ref(), 9)), keeps_data }
 }
 
 pub(in crate::state) fn announces(point: u64, disks: &[SeenDisk]) -> Command {

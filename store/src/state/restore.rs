@@ -45,7 +45,10 @@ impl SiteState {
     /// Refuses what must wait until `vm` is restored.
     pub(super) fn refuse_restoring(&self, vm: VmId) -> Result<(), Refusal> {
         let Some((number, _, row)) = self.restore_of(vm) else { return Ok(()) };
-        let remedy = format!("repeat this once it has ended; `landfall site status {number}` shows how far it is");
+        let remedy = format!(
+            "repeat this once it has ended; `landfall site status {number}` shows how far it is. If its node is lost for \
+             good, `landfall node remove` ends it"
+        );
         Err(Refusal::new(Class::Refused, "site_run", format!("{} is being restored", row.name)).remedy(remedy))
     }
 }

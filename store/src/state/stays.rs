@@ -87,6 +87,15 @@ impl State {
         own
     }
 
+    /// When `vm` was set back, if it has run here at `time` and was then started from a point before that.
+    pub fn given_up_at(&self, vm: VmId, time: UnixMillis) -> Option<UnixMillis> {
+        self.site.stays_of(vm).windows(2).find_map(|pair| {
+            let [stay, after] = pair else { return None };
+            let covers = stay.since.0 > 0 && (stay.since..after.since).contains(&time);
+            (covers && after.from <= stay.from).then_some(after.since)
+        })
+    }
+
     /// `vm` starts here from the point `from`.
     pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
         if self.level >= Level(6) {

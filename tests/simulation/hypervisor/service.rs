@@ -398,9 +398,13 @@ impl VmService for Service {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        let is_saved = self.with(|host| Ok(host.domains.get(&vm).is_some_and(|domain| domain.saved_with.is_some())))?;
-        let (code, message) = ("vm_saved".to_owned(), "the VM is saved".to_owned());
-        Ok(Vec::from_iter(is_saved.then(|| Note { vm, code, message, remedy: format!("run `virsh start {vm}`") })))
+        let is = |so: fn(&super::Domain) -> bool| self.with(|host| Ok(host.domains.get(&vm).is_some_and(so)));
+        let note = |code: &str, message: &str| {
+            Note { vm, code: code.to_owned(), message: message.to_owned(), remedy: format!("run `virsh start {vm}`") }
+        };
+        let saved = is(|domain| domain.saved_with.is_some())?.then(|| note("vm_saved", "the VM is saved"));
+        let migrated = is(|domain| domain.has_migrated)?.then(|| note(landfall_vm::service::MIGRATED_AWAY, "the VM has migrated"));
+        Ok(saved.into_iter().chain(migrated).collect())
     }
 
     async fn reserve_images(&self, vm: VmId, Reservation { images, terms }: &Reservation) -> Result<(), Refusal> {

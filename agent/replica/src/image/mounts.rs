@@ -20,11 +20,15 @@ pub fn in_fstab(text: &str) -> Vec<PathBuf> {
     points.map(|point| point.replace("\\040", " ").replace("\\011", "\t").into()).collect()
 }
 
-/// Whether `folder` is empty, and lies at or below one of `mount_points` at which nothing is mounted. A file made there
+/// No image is smaller. A smaller file is a note, such as `NOT_MOUNTED`.
+const IMAGE_LEAST: u64 = 64 << 10;
+
+/// Whether `folder` has no image, and lies at or below one of `mount_points` at which nothing is mounted. A file made there
 /// would be hidden by the next mount.
 pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
     let Ok(folder) = folder.canonicalize() else { return false };
-    let is_empty = std::fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_none());
+    let is_image = |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= IMAGE_LEAST);
+    let is_empty = std::fs::read_dir(&folder).is_ok_and(|entries| !entries.flatten().any(is_image));
     is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point))
 }
 
@@ -44,7 +48,9 @@ mod tests {
         assert_eq!(known, [PathBuf::from("/"), point]);
         assert!(awaits_mount(&below, &known));
         assert!(!awaits_mount(&below, &known[..1]), "the root is mounted");
-        std::fs::write(below.join("db.qcow2"), "").unwrap();
+        std::fs::write(below.join("NOT_MOUNTED"), "").unwrap();
+        assert!(awaits_mount(&below, &known));
+        std::fs::write(below.join("db.qcow2"), [0; 1 << 17]).unwrap();
         assert!(!awaits_mount(&below, &known), "somebody uses it as it is");
         assert_eq!(mount_point_of("/proc/self/status".as_ref()), Some("/proc".into()));
     }

@@ -114,6 +114,14 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
     Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
 }
 
+/// Refuses a `time` at which `vm` ran at this site, if it was set back since: the newest point before it may be far older.
+pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
+    let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
+    let message = format!("what the VM was at {} has been set aside at {}", Utc(time), Utc(until));
+    let remedy = format!("choose by number with --point; `landfall point list {vm}` shows what there is");
+    Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
+}
+
 /// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then.
 pub fn refuse_set_aside(state: &State, vm: VmId, time: UnixMillis, point: PointName) -> Result<(), Refusal> {
     if !state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point) {

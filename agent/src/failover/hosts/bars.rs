@@ -105,7 +105,7 @@ impl Failover {
         let lost: BTreeSet<VmId> =
             begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {
-            match self.has_restore_record(vm) {
+            match self.can_complete_restore(vm) {
                 true => self.work(vm, |this| async move { this.complete_restore(vm).await }),
                 false => self.work(vm, |this| async move { this.set_lock(vm, true).await }),
             }
@@ -200,8 +200,8 @@ fn half_restored(vm: VmId) -> Note {
         code: HALF_WRITTEN_CODE.to_owned(),
         message: "a restore may have left its images half written, so it is neither started nor replicated".to_owned(),
         remedy: format!(
-            "start the node that ran the restore, which completes it; or start the VM at the other site: `landfall failover \
-             unplanned {vm}`; `landfall vm unbar {vm}` frees the images as they are"
+            "start the node that ran the restore, if it is down; or start the VM at the other site: `landfall failover \
+             unplanned {vm}`; `landfall vm unbar {vm}` on this node frees the images as they are"
         ),
     }
 }

@@ -73,7 +73,9 @@ impl Failover {
         if is_half_written(&self.node, vm) {
             self.complete_restore(vm).await?;
         }
-        self.set_lock(vm, is_barred(&self.node.state(), vm, self.node.me)).await
+        let state = self.node.state();
+        let stays_half_written = is_half_written(&self.node, vm) && !state.replicas.contains(&vm);
+        self.set_lock(vm, stays_half_written || is_barred(&state, vm, self.node.me)).await
     }
 
     /// Notifies the VM service. Only ever called by the one task that works on the VM.

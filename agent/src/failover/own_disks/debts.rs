@@ -13,7 +13,7 @@ use landfall_proto::model::{Command, SiteChange};
 use landfall_store::State;
 use landfall_store::state::Debt;
 use landfall_vm::instant::Note;
-use landfall_vm::service::{VmReport, VmRole, VmState};
+use landfall_vm::service::{MIGRATED_AWAY, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -94,6 +94,10 @@ impl Failover {
         }
     }
 
+    async fn has_migrated_away(&self, vm: VmId) -> Result<bool, Refusal> {
+        Ok(self.node.vms.service()?.obstacles(vm).await?.iter().any(|note| note.code == MIGRATED_AWAY))
+    }
+
     async fn pay(&self, vm: VmId) -> Result<(), Refusal> {
         // A node that replays its log meets debts that are long paid.
         self.node.proposer.commit(Command::Probe).await?;
@@ -105,6 +109,8 @@ impl Failover {
         match self.payment(debt, report) {
             Payment::Wait => return Ok(()),
             Payment::Settle => {}
+            // It runs on, perhaps on a host whose agent is down.
+            Payment::Start if self.has_migrated_away(vm).await? => {}
             Payment::Start => {
                 if let Err(why) = self.start_again(vm).await {
                     self.asked_to_stop.lock().entry(vm).and_modify(|asked| asked.failure = Some((Instant::now(), why)));

@@ -162,7 +162,7 @@ impl Failover {
         let message = format!("{}: {}", replica.vm.name, note.message);
         self.node.events.record(Happening::warning("points_overwritten", message).vm(vm).node(&self.node.name));
         self.guards.overwritten.lock().insert(vm, note);
-        Ok(())
+        self.guard_points(vm).await
     }
 }
 

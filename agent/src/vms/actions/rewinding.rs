@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
+use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
@@ -178,6 +178,13 @@ pub async fn make(parts: &Parts, vm: &VmSelector, choice: PointChoice) -> Result
 pub(crate) async fn made_here(parts: &Parts, vm: VmId, which: Which) -> Result<Point, Refusal> {
     let (member, _) = keeper(parts, vm).await?;
     Ok(rewind::made(which, |asked| ask(parts, member, vm, asked)).await?.0)
+}
+
+/// The disks that the point `number` of this site has.
+pub(crate) async fn disks_here(parts: &Parts, vm: VmId, number: u64) -> Result<Vec<DiskTarget>, Refusal> {
+    let (member, _) = keeper(parts, vm).await?;
+    let (_, disks) = rewind::made(Which::Number(number), |asked| ask(parts, member, vm, asked)).await?;
+    Ok(disks.into_iter().map(|(disk, _)| disk.target).collect())
 }
 
 /// Why the points of a VM stay: those of this site, and those of the site that it is sent to.

@@ -20,7 +20,7 @@ use super::reading::instants::Instants;
 use super::replicas::is_locked;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
-use crate::service::{ASK_AGAIN, VmRole};
+use crate::service::{ASK_AGAIN, MIGRATED_AWAY, VmRole};
 
 /// How long a guest may take to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(120);
@@ -103,7 +103,8 @@ impl Obstacles {
         loop {
             let own = catalog.all().into_iter().filter(|known| known.domain.role == VmRole::Primary);
             let own: Vec<VmId> = own.map(|known| known.domain.id).collect();
-            if let Ok(found) = obstacles(host, &own).await {
+            if let Ok(mut found) = obstacles(host, &own).await {
+                found.retain(|note| note.code != MIGRATED_AWAY);
                 *self.0.lock() = found;
             }
             if changes.changed().await.is_err() {
@@ -161,6 +162,8 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
             "the VM is saved: a planned failover would lose what it has in its memory",
             format!("before one, run `virsh start {vm}`, or discard that memory: `virsh managedsave-remove {vm}`"),
         )
+    } else if state == "shut off (migrated)" {
+        (MIGRATED_AWAY, "the VM has migrated to another host", format!("remove what it has left here: `virsh undefine {vm}`"))
     } else if state == "paused (I/O error)" {
         (
             "vm_cannot_write",

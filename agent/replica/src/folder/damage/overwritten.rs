@@ -110,6 +110,7 @@ mod tests {
 
     use super::*;
     use crate::evidence::{FileUse, User};
+    use crate::folder::run::below_runs;
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]
@@ -128,7 +129,10 @@ mod tests {
         let run = store.begin_run(id, PointName { sequence: newest.sequence, root: newest.root }, false).unwrap();
         run.make(&|_| false, &mut |_| Ok(())).unwrap();
         let base = path.join(&oldest.file);
+        let is_guarded = || below_runs(&path).iter().any(|file| file.ends_with(&oldest.file));
+        assert!(is_guarded());
         store.mark_overwritten(&oldest.file).unwrap();
+        assert!(!is_guarded(), "the VM could not start from it");
         store.link_into_run(id, &oldest.target, &oldest.file).unwrap();
         let image = run.image(&oldest.target, false);
         drop((run, store));

@@ -33,6 +33,7 @@ use crate::folder::layout::Layout;
 use crate::folder::manifest::PointEntry;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
+use crate::folder::overwritten::marked_in;
 use crate::folder::store::{ReplicaStore, list};
 use crate::image::durable::{self, fault};
 use crate::image::links;
@@ -102,7 +103,10 @@ pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
     let overlays = images.filter(|image| image.extension().is_some_and(|end| end == "qcow2"));
     let chains = overlays.filter_map(|image| links::bases(&image).ok());
     let ends = chains.flat_map(|bases| [bases.first().cloned(), bases.last().cloned()]).flatten();
-    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder)).collect()
+    // A VM must be able to start from a file that it has got all the same.
+    let taken = marked_in(folder);
+    let is_taken = |file: &PathBuf| taken.iter().any(|name| file.ends_with(name));
+    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_taken(file)).collect()
 }
 
 /// Every file in `folder` and below it.

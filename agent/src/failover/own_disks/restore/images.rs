@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
@@ -128,9 +128,12 @@ impl Failover {
         blocking(move || durable::remove(&folder.join(WRITING)).and_then(|()| durable::sync_folder(&folder))).await
     }
 
-    /// Whether this node has the record of a restore of `vm`.
-    pub(in crate::failover) fn has_restore_record(&self, vm: VmId) -> bool {
-        folder_of(&self.node, vm).join(RECORD).exists()
+    /// Whether this node has the record of a restore of `vm` that still holds. Once the cluster has lifted the bar, as by
+    /// `vm unbar` while this node was away, the VM may have written its images since.
+    pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
+        let state = self.node.state();
+        let is_barred = state.level < Level(6) || state.site.half_restored.contains(&vm);
+        is_barred && folder_of(&self.node, vm).join(RECORD).exists()
     }
 
     /// Makes the images of a restore whole whose run is lost, as after `cluster recover`. They have no way but forward.
@@ -141,6 +144,9 @@ impl Failover {
             return Ok(());
         }
         if is_half_written(&self.node, vm) {
+            if !self.can_complete_restore(vm) {
+                return Ok(());
+            }
             self.stopped(vm).await?;
             self.write_images(vm, self.read_prepared(vm).await?).await?;
         }

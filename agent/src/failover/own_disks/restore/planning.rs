@@ -51,7 +51,7 @@ impl Matching<'_> {
     /// Whether the newest point was read from the images that the VM has now.
     fn is_current(&self) -> bool {
         let is_its = |same: &SameDisk, image: &Image| {
-            image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path))
+            image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
         };
         let has_image = |same: &SameDisk| self.images.iter().any(|image| is_its(same, image));
         self.same.iter().all(has_image) && self.images.iter().all(|image| self.is_sent(image))

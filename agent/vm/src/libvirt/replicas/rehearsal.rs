@@ -83,9 +83,9 @@ impl Replicas {
             Some(Verdict::Starts) | None => {}
         }
         let later = |note: Note| Note { message: format!("after a failover to this node: {}", note.message), ..note };
-        // Such a note must go as soon as the operator has given this node the network or the firmware.
+        // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
         let awaits_remedy =
-            notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out"));
+            notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out" | "disk_stayed"));
         self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
         let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
         if refusal.is_none() && !awaits_remedy && verdict == Some(Verdict::Starts) {

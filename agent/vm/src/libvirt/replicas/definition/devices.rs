@@ -95,8 +95,13 @@ impl Deriving<'_> {
         if self.terms.own_disks.iter().any(|own| own.as_str() == target) {
             return true;
         }
-        let is_own = self.own && disk.child("source").is_some() && self.absent_path(disk).is_none();
-        let (code, what) = match is_own {
+        let had_image = self.own && disk.child("source").is_some();
+        if let Some(path) = self.absent_path(disk).filter(|_| had_image) {
+            let message = format!("the image {} of the VM's disk {} is not there", quoted(&path), quoted(&target));
+            self.missing("disk_left_out", message, "mount its storage; or, if it is gone for good, make an empty image there");
+            return false;
+        }
+        let (code, what) = match had_image {
             true => ("disk_stayed", "the VM gets the image that it had here"),
             false => ("disk_left_out", "the VM starts without it"),
         };
@@ -104,7 +109,7 @@ impl Deriving<'_> {
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
         let remedy = format!("choose another point if it matters: `landfall point list {vm}` shows them");
         self.note(code, format!("disk {} is not in the recovery point: {what}", quoted(&target)), &remedy);
-        is_own
+        had_image
     }
 
     fn tpm(&mut self, tpm: &Element) -> bool {
