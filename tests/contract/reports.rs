@@ -67,6 +67,7 @@ pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
     noticed(second, &vm, VmState::Stopped).await;
     let instant = begin(first, &vm).await;
     assert!(instant.has_migrated && instant.frozen.consistency == Consistency::Off);
+    assert!(first.obstacles(vm.id).await.unwrap().iter().any(|note| note.code == landfall_vm::service::MIGRATED_AWAY));
     assert_eq!(instant.may_be_outdated, !hosts.is_storage_known_to_be_shared());
     first.thaw(instant.id()).await.unwrap();
     hosts.start(SECOND, &vm).unwrap();

@@ -46,8 +46,15 @@ fn what_virt_install_writes_passes_its_trial_and_starts() {
     allow_return(&p);
     for name in ["debian", "freebsd", "rhel", "windows"] {
         let machine = Machine::at(&site, &site.hosts()[0], name);
+        let host = machine.host.virsh(&["domcapabilities", "--machine", "q35"]);
+        if name == "windows" && !(host.contains("<value>emulator</value>") && host.contains("<value>efi</value>")) {
+            return landfall_kit::say_skipped("the definition of Windows", "it needs swtpm and ovmf");
+        }
         machine.image("disk", "8M");
-        let xml = fs::read_to_string(format!("{DEFINITIONS}/{name}.xml")).unwrap().replace("FOLDER", path(&machine.folder));
+        let xml =
+            fs::read_to_string(format!("{DEFINITIONS}/{name}.xml")).unwrap().replace("FOLDER", path(&machine.folder));
+        // These hosts have no KVM.
+        let xml = xml.replace("\"kvm\"", "\"qemu\"").replace("host-passthrough", "maximum");
         machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
         eventually(LONG, name, || p.first().try_cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]));
         eventually(LONG, name, || p.first().try_cli(["failover", "planned", name, "--yes", "--timeout", "2m"]));

@@ -33,7 +33,9 @@ impl BusyWait {
         for pauses in 0..TRIES {
             match ask().await {
                 Err(refusal) if is_busy(&refusal) && PAUSE * pauses < self.quiet => {}
-                Err(refusal) if is_busy(&refusal) => self.figures.send_modify(|figures| figures.fault = Some(lasting(refusal))),
+                Err(refusal) if is_busy(&refusal) => {
+                    self.figures.send_modify(|figures| figures.fault = Some(lasting(refusal)))
+                }
                 answer => {
                     self.figures.send_if_modified(|figures| figures.fault.take_if(|fault| is_busy(fault)).is_some());
                     return answer;

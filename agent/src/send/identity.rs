@@ -35,7 +35,10 @@ impl Sender {
             false => instant.originals.clone(),
         };
         let seen = |target: &DiskTarget| {
-            let image = images.iter().find(|image| image.target == *target).map(|image| ImageName::of(&image.path, image.bytes));
+            let image = images
+                .iter()
+                .find(|image| image.target == *target)
+                .map(|image| ImageName::of(&image.path, image.bytes));
             SeenDisk { target: target.clone(), image, keeps_data: true }
         };
         let targets = self.primary.vm.disks.iter().map(|disk| &disk.target);

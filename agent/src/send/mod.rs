@@ -63,6 +63,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::decide::send::cycle::{self, Cycle, Failure};
+use crate::decide::send::patience::lasting;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::send::capture::{SenderFolder, discard};
@@ -70,7 +71,6 @@ use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
 use crate::send::record::Record;
-use crate::decide::send::patience::lasting;
 use crate::send::session::{Meter, Session, Trouble};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
@@ -235,13 +235,8 @@ impl Sender {
         loop {
             let trouble = match self.attempt(line).await {
                 Ok(()) => {
-                    self.figures.send_modify(|figures| figures.fault = None);
                     let took = self.node.outside.clock.now().since(began);
-                    let point = line.record.points.last().map_or(0, |point| point.sequence);
-                    let (vm, took_us) = (&self.primary.vm.name, took.as_micros());
-                    let Traffic { sent_bytes, wire_bytes } = self.tally.traffic().since(before);
-                    tracing::debug!(%vm, point, sent_bytes, wire_bytes, took_us, failures, "point acknowledged");
-                    return;
+                    return self.end_cycle(line, took, self.tally.traffic().since(before), failures);
                 }
                 Err(trouble) => trouble,
             };
@@ -299,6 +294,14 @@ impl Sender {
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
+    }
+
+    fn end_cycle(&self, line: &SenderState, took: Duration, traffic: Traffic, failures: u32) {
+        self.figures.send_modify(|figures| figures.fault = None);
+        let point = line.record.points.last().map_or(0, |point| point.sequence);
+        let (vm, took_us) = (&self.primary.vm.name, took.as_micros());
+        let Traffic { sent_bytes, wire_bytes } = traffic;
+        tracing::debug!(%vm, point, sent_bytes, wire_bytes, took_us, failures, "point acknowledged");
     }
 
     /// One try: everything that is still missing for the point that is due.

@@ -155,10 +155,8 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
             }
             None
         }
-        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() == Some(from) => {
-            state.refuse_suspect_choice(vm).map(|()| None)?
-        }
-        SiteRequest::Obeys(..) => None,
+        SiteRequest::Obeys(_, vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         _ => return Err(unknown_request()),
     };
     match change {

@@ -46,7 +46,8 @@ pub(super) async fn learn(node: &Node) {
         };
         let mut before = std::mem::take(&mut asked);
         for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
-            let mut one = before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
+            let mut one =
+                before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
             // A rule may be set at night, so each guest is asked once.
             let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
             let is_settled = one.has_told && state.primaries.get(&run.0).is_some_and(has_no_rules);

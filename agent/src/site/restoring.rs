@@ -135,7 +135,9 @@ async fn from_here(parts: &Parts, state: &State, vm: VmId, arrival: Arrival, whi
     let then = rewinding::disks_here(parts, vm, point.sequence).await?;
     let now = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks).map(|disk| &disk.target);
     let later = now.filter(|disk| is_disk_of_guest(disk.as_str()) && !then.contains(disk));
-    let notes = later.map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays")).collect();
+    let notes = later
+        .map(|disk| format!("it starts without its disk {disk}, which that point lacks; the image stays"))
+        .collect();
     Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
 }
 

@@ -61,7 +61,10 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
         running: running.filter(|running| *running || !may_start_again),
         is_sent: has_point && not_sending.is_none(),
         // A restore waits for its sender itself, and words what holds that up.
-        fault: unaddressed.or(home.fault.clone()).or(figures.fault).or(not_sending.filter(|_| run.goal != Goal::Restore)),
+        fault: unaddressed
+            .or(home.fault.clone())
+            .or(figures.fault)
+            .or(not_sending.filter(|_| run.goal != Goal::Restore)),
         guest,
         ..home
     }

@@ -4,6 +4,7 @@
 pub mod aside;
 pub mod attach;
 pub mod cable;
+mod codes;
 pub mod config;
 pub mod directory;
 mod domain_disks;

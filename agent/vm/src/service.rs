@@ -16,6 +16,7 @@ use landfall_proto::{Class, Code, Refusal};
 pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
+pub use crate::codes::{BOOT_FILES, MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::site::{
@@ -33,19 +34,6 @@ pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 /// Where Linux has the id of this boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
-/// The code with which [`VmService::can_run`] refuses a VM that starts here, but without something that it needs.
-pub const MISSING_AT_REPLICA: &str = "missing_at_replica";
-/// The code of the refusal for a VM whose definition a host has tried in vain.
-pub const TRIAL_FAILED: &str = "trial_failed";
-/// The code of the note that names the files of its host that travel with a VM.
-pub const BOOT_FILES: &str = "boot_files";
-/// The code by which [`VmService::obstacles`] tells that a VM is off on this host because it has migrated.
-pub const MIGRATED_AWAY: &str = "migrated_away";
-/// The code of the note that names what Pacemaker stops together with a VM.
-pub const PACEMAKER_GROUP: &str = "pacemaker_group";
-/// The code of the note that Pacemaker runs a VM, which is gone from its host whenever that stops it.
-pub const PACEMAKER: &str = "pacemaker";
 
 /// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
 #[async_trait]

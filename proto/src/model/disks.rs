@@ -21,7 +21,11 @@ impl ImageName {
     /// That of the image at `path`, whose disk has `bytes`.
     pub fn of(path: &std::path::Path, bytes: u64) -> Self {
         let mut name = [0; 8];
-        blake3::Hasher::new().update(path.as_os_str().as_encoded_bytes()).update(&bytes.to_be_bytes()).finalize_xof().fill(&mut name);
+        blake3::Hasher::new()
+            .update(path.as_os_str().as_encoded_bytes())
+            .update(&bytes.to_be_bytes())
+            .finalize_xof()
+            .fill(&mut name);
         Self(name)
     }
 }

@@ -292,14 +292,8 @@ impl State {
             SiteChange::Bar(_, by, vm, left_by, volumes) => self.bar_volumes((*by, *vm, *left_by), volumes)?,
             SiteChange::Barred(_, member, vm, volumes, why) => self.answer_bar(*member, *vm, volumes, why.as_ref()),
             SiteChange::Provenances(_, from, all) => all.iter().for_each(|said| self.learn_provenance(from, said)),
-            SiteChange::Unexempt(_, from, count) => {
-                self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
-                self.site.unexempt.put(from.clone(), *count);
-            }
-            SiteChange::HasRules(_, from, has) => {
-                self.peers.get(from).ok_or_else(|| Refusal::not_found("peer", from.as_str()))?;
-                self.site.has_rules.put(from.clone(), *has);
-            }
+            SiteChange::Unexempt(_, from, count) => self.site_of_peer(from)?.unexempt.put(from.clone(), *count),
+            SiteChange::HasRules(_, from, has) => self.site_of_peer(from)?.has_rules.put(from.clone(), *has),
             SiteChange::GuestNetworks(_, site, all) => self.learn_guest_networks(site, all),
             SiteChange::AddRule(_, rule, servers) => return self.add_rule_with(rule, servers),
             SiteChange::Steps(_, run, moment, outcomes) => self.record_steps(*run, *moment, outcomes),
@@ -313,6 +307,12 @@ impl State {
             _ => return Err(Refusal::invalid("change", "", "upgrade this node")),
         }
         Ok(Outcome::Done)
+    }
+
+    /// The tables, for a change that `peer` reports. Refused unless it is paired.
+    fn site_of_peer(&mut self, peer: &Fqdn) -> Result<&mut SiteState, Refusal> {
+        self.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
+        Ok(&mut self.site)
     }
 
     fn protect(&mut self, rule: Option<&Protection>) -> Result<(), Refusal> {

@@ -30,7 +30,7 @@
   <devices>
     <emulator>/usr/bin/qemu-system-x86_64</emulator>
     <disk type="file" device="disk">
-      <driver name="qemu"/>
+      <driver name="qemu" type="qcow2"/>
       <source file="FOLDER/disk.qcow2"/>
       <target dev="vda" bus="virtio"/>
     </disk>

@@ -310,7 +310,8 @@ impl VmService for Service {
         let starts_again = self.with(|host| {
             _ = if locked { host.locked.insert(vm) } else { host.locked.remove(&vm) };
             let is_own = host.domains.get(&vm).is_some_and(|domain| domain.role == VmRole::Primary);
-            Ok(!locked && host.stopped_for_lock.remove(&vm) && is_own)
+            let has_migrated = host.domains.get(&vm).is_some_and(|domain| domain.has_migrated);
+            Ok(!locked && host.stopped_for_lock.remove(&vm) && is_own && !has_migrated)
         })?;
         if starts_again {
             // The service goes on with that if its agent dies.
@@ -398,12 +399,16 @@ impl VmService for Service {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        let is = |so: fn(&super::Domain) -> bool| self.with(|host| Ok(host.domains.get(&vm).is_some_and(so)));
-        let note = |code: &str, message: &str| {
-            Note { vm, code: code.to_owned(), message: message.to_owned(), remedy: format!("run `virsh start {vm}`") }
+        let is = |so: fn(&Domain) -> bool| self.with(|host| Ok(host.domains.get(&vm).is_some_and(so)));
+        let note = |code: &str, message: &str| Note {
+            vm,
+            code: code.to_owned(),
+            message: message.to_owned(),
+            remedy: format!("run `virsh start {vm}`"),
         };
         let saved = is(|domain| domain.saved_with.is_some())?.then(|| note("vm_saved", "the VM is saved"));
-        let migrated = is(|domain| domain.has_migrated)?.then(|| note(landfall_vm::service::MIGRATED_AWAY, "the VM has migrated"));
+        let migrated =
+            is(|domain| domain.has_migrated)?.then(|| note(landfall_vm::service::MIGRATED_AWAY, "the VM has migrated"));
         Ok(saved.into_iter().chain(migrated).collect())
     }
 

@@ -27,7 +27,8 @@ const IMAGE_LEAST: u64 = 64 << 10;
 /// would be hidden by the next mount.
 pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
     let Ok(folder) = folder.canonicalize() else { return false };
-    let is_image = |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= IMAGE_LEAST);
+    let is_image =
+        |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= IMAGE_LEAST);
     let is_empty = std::fs::read_dir(&folder).is_ok_and(|entries| !entries.flatten().any(is_image));
     is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point))
 }

@@ -41,7 +41,8 @@ pub fn lasting(fault: Refusal) -> Refusal {
     let Some(rest) = fault.remedy.as_deref().and_then(|remedy| remedy.strip_prefix("no action is needed")) else {
         return fault;
     };
-    let look = rest.split_once("; ").map_or("`landfall doctor` and `journalctl -u landfall` show more", |(_, look)| look);
+    let look =
+        rest.split_once("; ").map_or("`landfall doctor` and `journalctl -u landfall` show more", |(_, look)| look);
     let remedy = format!("it is tried again, but no point is made meanwhile; {look}");
     fault.remedy(remedy)
 }
@@ -53,7 +54,10 @@ mod tests {
     #[test]
     fn a_wait_that_lasts_names_what_to_look_at() {
         let remedy = |text| lasting(Refusal::new(Class::Failed, "vm_busy", "busy").remedy(text)).remedy.unwrap();
-        assert!(remedy("no action is needed: it ends; `virsh domjobinfo VM` shows it").ends_with("meanwhile; `virsh domjobinfo VM` shows it"));
+        assert!(
+            remedy("no action is needed: it ends; `virsh domjobinfo VM` shows it")
+                .ends_with("meanwhile; `virsh domjobinfo VM` shows it")
+        );
         assert!(remedy("no action is needed: it is tried again").contains("`landfall doctor`"));
         assert_eq!(remedy("end the job"), "end the job");
     }

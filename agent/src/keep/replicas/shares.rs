@@ -61,7 +61,7 @@ impl Shares {
 pub(crate) struct Meter {
     replicas: Replicas,
     vm: VmId,
-    /// The bytes of the present change set in the log. 
+    /// The bytes of the present change set in the log.
     staged: u64,
     /// Applying them takes as much again, but no more than this.
     growth_most: u64,

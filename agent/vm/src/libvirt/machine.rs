@@ -10,11 +10,11 @@ use landfall_proto::id::VmId;
 use super::daemon::virsh::ASK;
 use super::host::{Host, field};
 use super::replicas::definition::clock;
-use super::replicas::offers::time_zone;
 use super::replicas::definition::files::{self, Kind, is_medium};
 use super::replicas::definition::running::match_running;
 use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
+use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
 use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
@@ -50,7 +50,8 @@ impl Description {
 
     /// Why the VM is busy, if one of its disks is being copied or committed. Such a job does not end by itself.
     pub(super) fn block_job(&self, vm: VmId) -> Option<Refusal> {
-        let domain = Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
+        let domain =
+            Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
         let disk = domain.all("devices/disk").into_iter().find(|disk| disk.child("mirror").is_some())?;
         let target = disk.of_child("target", "dev")?;
         let (state, first) = match disk.of_child("mirror", "ready") {
@@ -58,7 +59,8 @@ impl Description {
             None => ("is under way", "once it is ready, end it"),
         };
         let message = format!("the VM is busy: a block job of its disk {target} {state}");
-        let remedy = format!("{first}: `virsh blockjob {vm} {target} --pivot`, or with --abort to keep the present image");
+        let remedy =
+            format!("{first}: `virsh blockjob {vm} {target} --pivot`, or with --abort to keep the present image");
         Some(Refusal::new(landfall_proto::Class::Failed, "vm_busy", message).field("vm").remedy(remedy))
     }
 

@@ -288,7 +288,7 @@ impl Replicas {
             return Ok(());
         }
         let is_own = self.domains.find(vm).await?.is_some_and(|found| found.role.is_none());
-        let started = if is_own { start.await } else { Ok(()) };
+        let started = if is_own && !self.domains.has_migrated(vm).await? { start.await } else { Ok(()) };
         blocking(move || remove(&stopped)).await.and(started)
     }
 

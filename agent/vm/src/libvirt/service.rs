@@ -331,7 +331,8 @@ impl VmService for Libvirt {
 
     async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
         let known = self.inner.catalog.get(vm)?;
-        if known.domain.has_agent && known.domain.role != VmRole::Test && !asked.addresses && asked.screenshot.is_none() {
+        if known.domain.has_agent && known.domain.role != VmRole::Test && !asked.addresses && asked.screenshot.is_none()
+        {
             self.inner.host.agents.awaited(vm, known.domain.run);
         }
         Ok(signs::ask(&self.inner.host.virsh, &known.domain, asked).await)

@@ -163,7 +163,11 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
             format!("before one, run `virsh start {vm}`, or discard that memory: `virsh managedsave-remove {vm}`"),
         )
     } else if state == "shut off (migrated)" {
-        (MIGRATED_AWAY, "the VM has migrated to another host", format!("remove what it has left here: `virsh undefine {vm}`"))
+        (
+            MIGRATED_AWAY,
+            "the VM has migrated to another host",
+            format!("remove what it has left here: `virsh undefine {vm}`"),
+        )
     } else if state == "paused (I/O error)" {
         (
             "vm_cannot_write",

@@ -107,13 +107,15 @@ fn a_vm_that_has_moved_goes_back_to_before_its_move_and_is_protected_again() {
             let at_home = history.a_time().await;
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             let away = history.a_time().await;
-            for time in [away, at_home] {
+            for time in [&away, &at_home] {
                 let arrivals = history.arrivals;
                 let said = history.expect(1, &format!("vm restore db --before {time} --yes"), 0).await;
                 assert!(said.contains(&format!("protected by {}", cap(0))), "{said}");
                 history.pass(A_WHILE).await;
                 assert_eq!(history.arrivals, arrivals + 1);
             }
+            let said = history.expect(1, &format!("vm restore db --before {away} --yes"), 3).await;
+            assert!(said.contains("set aside"), "{said}");
             history.end().await;
         })
         .await

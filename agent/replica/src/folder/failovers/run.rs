@@ -31,9 +31,9 @@ use crate::evidence::Evidence;
 use crate::folder::chains::chain;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::PointEntry;
+use crate::folder::overwritten::marked_in;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::overwritten::marked_in;
 use crate::folder::store::{ReplicaStore, list};
 use crate::image::durable::{self, fault};
 use crate::image::links;
@@ -106,7 +106,8 @@ pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
     // A VM must be able to start from a file that it has got all the same.
     let taken = marked_in(folder);
     let is_taken = |file: &PathBuf| taken.iter().any(|name| file.ends_with(name));
-    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_taken(file)).collect()
+    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_taken(file))
+        .collect()
 }
 
 /// Every file in `folder` and below it.

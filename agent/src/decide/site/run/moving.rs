@@ -217,7 +217,9 @@ impl Situation<'_> {
 
     pub(super) fn writing(&self, row: &RunVm) -> Option<Order> {
         let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), FOR_EVER) };
-        if let Some(obstacle) = signs.fault.as_ref().filter(|fault| [MISSING_AT_REPLICA, TRIAL_FAILED].contains(&&*fault.code)) {
+        if let Some(obstacle) =
+            signs.fault.as_ref().filter(|fault| [MISSING_AT_REPLICA, TRIAL_FAILED].contains(&&*fault.code))
+        {
             return self.fail(row, obstacle.clone());
         }
         let progress = match signs.written_percent {

@@ -68,7 +68,9 @@ impl Armed {
     /// The domain within whose QEMU it is.
     fn vm(&self) -> Option<VmId> {
         match self {
-            Self::Job(vm, _) | Self::Bitmap(vm, _) | Self::Witnesses(vm) | Self::Frozen(vm) | Self::Helper(vm) => Some(*vm),
+            Self::Job(vm, _) | Self::Bitmap(vm, _) | Self::Witnesses(vm) | Self::Frozen(vm) | Self::Helper(vm) => {
+                Some(*vm)
+            }
             Self::Server(..) => None,
         }
     }

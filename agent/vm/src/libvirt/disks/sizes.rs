@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use super::disk_server::Helper;
 use super::image::{self, DiskImage};
-use crate::service::ImageFormat;
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::domain::{Disk, Domain};
 use crate::libvirt::host::{Host, field};
 use crate::libvirt::machine::Description;
+use crate::service::ImageFormat;
 
 /// How long it is until a disk that could not be opened is tried again.
 const AGAIN: Duration = Duration::from_secs(60);

@@ -82,7 +82,8 @@ impl AgentStarts {
             return Ok(());
         }
         let message = format!("VM {} is busy: it boots, and its guest agent has yet to start", seen.domain.name);
-        Err(Refusal::new(Class::Failed, "vm_busy", message).remedy("no action is needed: it is read once it has booted"))
+        Err(Refusal::new(Class::Failed, "vm_busy", message)
+            .remedy("no action is needed: it is read once it has booted"))
     }
 
     pub(in crate::libvirt) fn job_ends(&self, vm: VmId) {
@@ -93,12 +94,14 @@ impl AgentStarts {
 
     /// The agents that are lost.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
-        let note = |vm: &VmId| Note {
+        let note = |vm: &VmId| {
+            Note {
             vm: *vm,
             code: "guest_agent_lost".to_owned(),
             message: "its guest agent has started while a recovery point was read, and libvirt has missed that".to_owned(),
             remedy: "restart the agent in the guest, or libvirt's daemon: `systemctl restart libvirtd` leaves the VMs running"
                 .to_owned(),
+        }
         };
         self.0.lock().iter().filter(|(_, absent)| absent.is_lost).map(|(vm, _)| note(vm)).collect()
     }
@@ -109,7 +112,8 @@ async fn is_open_unseen(host: &Host, vm: VmId) -> Option<bool> {
     let devices = monitor::run(&host.virsh, vm, "query-chardev", json!({})).await.ok()?;
     let xml = host.virsh.run(ASK, &["dumpxml", &vm.to_string()]).await.ok()?;
     let domain = Document::parse(&xml).ok()?;
-    let target = domain.descendants().find(|node| node.has_tag_name("target") && node.attribute("name") == Some(AGENT))?;
+    let target =
+        domain.descendants().find(|node| node.has_tag_name("target") && node.attribute("name") == Some(AGENT))?;
     let label = format!("char{}", child(target.parent()?, "alias")?.attribute("name")?);
     let is_open = |device: &Value| device["label"] == label && device["frontend-open"] == true;
     Some(target.attribute("state") != Some("connected") && devices.as_array()?.iter().any(is_open))

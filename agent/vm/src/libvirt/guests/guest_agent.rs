@@ -7,6 +7,7 @@ use landfall_proto::id::VmId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::libvirt::daemon::diagnosis::is_agent_connected;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 
 /// How many seconds the agent may take for one answer.
@@ -47,6 +48,8 @@ impl GuestAgent<'_> {
     }
 
     async fn ask(self, command: &[&str]) -> Option<String> {
+        // libvirt logs an error for each question to an agent that has not started.
+        self.virsh.run(ASK, &["dumpxml", &self.vm.to_string()]).await.ok().filter(|xml| is_agent_connected(xml))?;
         let (printed, failure) = self.virsh.to_guest_undiagnosed(self.vm, SECONDS, command).await.ok()?;
         failure.is_none().then(|| text(printed.as_bytes()))
     }

@@ -74,7 +74,9 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
         let id = primitive.attribute("id")?;
         let state = states.get(id)?;
         let hosts = || state.children().filter_map(|node| node.attribute("name"));
-        let is_member = |node: &Node<'_, '_>| node.has_tag_name("primitive") && node.parent().is_some_and(|all| all.has_tag_name("group"));
+        let is_member = |node: &Node<'_, '_>| {
+            node.has_tag_name("primitive") && node.parent().is_some_and(|all| all.has_tag_name("group"))
+        };
         let later = primitive.next_siblings().skip(1).filter(is_member).filter_map(|member| member.attribute("id"));
         Some(Resource {
             later: later.map(str::to_owned).collect(),
@@ -112,7 +114,8 @@ impl Resource {
         }
         // A `Started` of its own would outweigh a later `Stopped` of its group.
         self.meta(&["--delete-parameter", "target-role"]).await?;
-        let inherited = run("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
+        let inherited =
+            run("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
         match inherited.is_ok_and(|role| role.trim().eq_ignore_ascii_case("stopped")) {
             true => set("Started").await,
             false => Ok(()),
@@ -171,7 +174,9 @@ mod tests {
         let db = vm("db", "<nvpair name='force_stop' value='False'/>");
         let web = vm("base", "<nvpair name='snapshot' value='/states'/>").replace("primitive", "template");
         let web = format!("{web}<primitive id='web' template='base'/>");
-        let configured = format!("<resources><group><primitive id='ip' type='IPaddr2'/>{db}<primitive id='app' type='Dummy'/></group>{web}</resources>");
+        let configured = format!(
+            "<resources><group><primitive id='ip' type='IPaddr2'/>{db}<primitive id='app' type='Dummy'/></group>{web}</resources>"
+        );
         let status = "<r><resources><group><resource id='ip'/><resource id='db' managed='true'><node name='p2'/>\
                       </resource></group><resource id='web' managed='true' target_role='stopped'/></resources></r>";
         let [db, web] = <[Resource; 2]>::try_from(parse(&configured, status, "p1").unwrap()).unwrap();

@@ -209,31 +209,32 @@ impl Instants {
         let machine = host.write_machine(vm, seen.description.clone()).await?;
         let running = seen.domain.run.map(|_| seen.domain.clone());
         let originals: Vec<_> = found.iter().map(|found| found.image.clone()).collect();
-        let (held, mut instant, least) =
-            if seen.domain.run.is_some() && (asked.is_none() || !is_off(&seen, &found).await) {
-                let Some(asked) = asked else {
-                    let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
-                    return Err(Refusal::new(Class::Refused, "vm_runs", message).field("vm").remedy(
-                        "upgrade the agent of this node, which reads running VMs in another way, or stop the VM",
-                    ));
-                };
-                let least = host.scratch.reserve()?;
-                let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
-                let block_job = seen.description.block_job(vm);
-                let read = self.read_running(frozen, seen, found, asked, watched).await;
-                let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
-                (Held::Running(running), instant, least)
-            } else {
-                // What a guest had in its memory is not on its disks.
-                let at_rest =
-                    seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
-                let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
-                let has_migrated = seen.state.ends_with("(migrated)");
-                let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
-                let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
-                let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
-                (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
+        let (held, mut instant, least) = if seen.domain.run.is_some()
+            && (asked.is_none() || !is_off(&seen, &found).await)
+        {
+            let Some(asked) = asked else {
+                let message = format!("VM {} runs: its images cannot be read as files", seen.domain.name);
+                return Err(Refusal::new(Class::Refused, "vm_runs", message)
+                    .field("vm")
+                    .remedy("upgrade the agent of this node, which reads running VMs in another way, or stop the VM"));
             };
+            let least = host.scratch.reserve()?;
+            let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
+            let block_job = seen.description.block_job(vm);
+            let read = self.read_running(frozen, seen, found, asked, watched).await;
+            let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
+            (Held::Running(running), instant, least)
+        } else {
+            // What a guest had in its memory is not on its disks.
+            let at_rest =
+                seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
+            let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
+            let has_migrated = seen.state.ends_with("(migrated)");
+            let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
+            let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
+            let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
+            (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
+        };
         // A snapshot or commit since the look would leave a mark with the wrong files, and cost a whole reading.
         if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))
             && let Err(refusal) = host.confirm_disks(&domain).await

@@ -67,6 +67,11 @@ impl Domains {
         }
     }
 
+    /// Whether a domain is off because its VM has gone on at another host.
+    pub(super) async fn has_migrated(&self, vm: VmId) -> Result<bool, Refusal> {
+        Ok(self.virsh.run(ASK, &["domstate", &vm.to_string(), "--reason"]).await?.trim() == "shut off (migrated)")
+    }
+
     pub(super) async fn refuse_running(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.is_running(vm).await? {
             return Ok(());

@@ -143,7 +143,8 @@ impl Host {
         host.described = Network::read_all(virsh, &host, domain).await;
         for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
-            let filters = fs::read(entry.path().join("bridge/vlan_filtering")).is_ok_and(|state| state.starts_with(b"1"));
+            let filters =
+                fs::read(entry.path().join("bridge/vlan_filtering")).is_ok_and(|state| state.starts_with(b"1"));
             host.filtering.extend(filters.then(|| name.clone()));
             let kind = if entry.path().join("bridge").is_dir() { &mut host.bridges } else { &mut host.interfaces };
             kind.insert(name);
@@ -236,8 +237,10 @@ impl Host {
         self.video = values("video", "modelType");
         self.offers.enlightenments = values("hyperv", "features");
         self.offers.panic_models = values("panic", "model");
-        let custom = domains.descendants().filter(|node| node.has_tag_name("mode") && node.attribute("name") == Some("custom"));
-        self.offers.cpu_models = custom.flat_map(|mode| mode.children()).filter(|node| node.has_tag_name("model")).map(text).collect();
+        let custom =
+            domains.descendants().filter(|node| node.has_tag_name("mode") && node.attribute("name") == Some("custom"));
+        self.offers.cpu_models =
+            custom.flat_map(|mode| mode.children()).filter(|node| node.has_tag_name("model")).map(text).collect();
         Ok(())
     }
 

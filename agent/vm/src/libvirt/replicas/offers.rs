@@ -33,14 +33,16 @@ impl Offers {
     pub(super) fn read_files(&mut self, root: &Path) {
         let text = fs::read_to_string(root.join(FEATURES)).unwrap_or_default();
         if let Ok(features) = Document::parse(&text) {
-            let named = features.descendants().filter(|node| node.has_tag_name("feature") || node.has_tag_name("alias"));
+            let named =
+                features.descendants().filter(|node| node.has_tag_name("feature") || node.has_tag_name("alias"));
             self.cpu_features = named.filter_map(|node| node.attribute("name")).map(str::to_owned).collect();
         }
         let free = |folder: fs::DirEntry| {
             let size = folder.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
             Some((size, fs::read_to_string(folder.path().join("free_hugepages")).ok()?.trim().parse().ok()?))
         };
-        self.free_huge_pages = fs::read_dir(root.join(HUGE_PAGES)).into_iter().flatten().flatten().filter_map(free).collect();
+        self.free_huge_pages =
+            fs::read_dir(root.join(HUGE_PAGES)).into_iter().flatten().flatten().filter_map(free).collect();
     }
 }
 

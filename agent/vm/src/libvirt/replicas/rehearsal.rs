@@ -15,9 +15,9 @@ use uuid::Uuid;
 use super::definition::tree::Element;
 use super::definition::{self, Derived, Layer, Wanted};
 use super::host::Host;
-use super::trial::{self, Trial, Verdict};
 use super::machine_disk::{self, Machine, is_disk_of_guest};
 use super::role::Role;
+use super::trial::{self, Trial, Verdict};
 use super::{Replicas, boot_disk, launching};
 use crate::aside::blocking;
 use crate::instant::Note;
@@ -84,8 +84,9 @@ impl Replicas {
         }
         let later = |note: Note| Note { message: format!("after a failover to this node: {}", note.message), ..note };
         // Such a note changes as soon as this node gets a network or a firmware, or loses a mount.
-        let awaits_remedy =
-            notes.iter().any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out" | "disk_stayed"));
+        let awaits_remedy = notes
+            .iter()
+            .any(|note| matches!(&*note.code, "adapter_unconnected" | "uefi_variables_left_out" | "disk_stayed"));
         self.set_notes(vm, missing.iter().cloned().chain(notes).map(later).collect()).await?;
         let refusal = obstacles.into_iter().next().or_else(|| refusal_of(&missing));
         if refusal.is_none() && !awaits_remedy && verdict == Some(Verdict::Starts) {
@@ -126,9 +127,13 @@ impl Replicas {
 
 fn does_not_start(vm: VmId, said: &str) -> Refusal {
     let said: String = said.chars().filter(|letter| !letter.is_control()).take(SAID_MAX).collect();
-    Refusal::new(Class::Refused, TRIAL_FAILED, format!("this node has tried the VM's definition, and it does not start: {said}"))
-        .field("vm")
-        .remedy(format!("install what that names on this node, or change it at the VM's site: `virsh edit {vm}`"))
+    Refusal::new(
+        Class::Refused,
+        TRIAL_FAILED,
+        format!("this node has tried the VM's definition, and it does not start: {said}"),
+    )
+    .field("vm")
+    .remedy(format!("install what that names on this node, or change it at the VM's site: `virsh edit {vm}`"))
 }
 
 fn untried(vm: VmId, why: &str) -> Note {

@@ -99,7 +99,13 @@ impl Replicas {
         Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await
     }
 
-    pub(super) async fn derive_on(&self, host: Host, machine: Machine, terms: &Terms, wanted: Wanted) -> Result<(Derived, Machine), Refusal> {
+    pub(super) async fn derive_on(
+        &self,
+        host: Host,
+        machine: Machine,
+        terms: &Terms,
+        wanted: Wanted,
+    ) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
         let terms = Terms { was_pacemakers: pacemaker::has_had(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {

@@ -51,13 +51,20 @@ pub(super) struct Trial {
     pub(super) variables: Option<Vec<u8>>,
 }
 
+/// A verdict, and until when it counts.
+#[derive(Clone, Debug)]
+struct Judged {
+    verdict: Verdict,
+    until: Instant,
+}
+
 /// The trials of a host.
 #[derive(Clone, Debug)]
 pub(super) struct Trials {
     virsh: Virsh,
     folder: PathBuf,
-    /// By the hash of the domain and of the host's software, with the time until which each counts.
-    verdicts: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], (Verdict, Instant)>>>,
+    /// By the hash of the domain and of the host's software.
+    verdicts: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], Judged>>>,
     turn: Arc<Mutex<()>>,
 }
 
@@ -76,14 +83,15 @@ impl Trials {
 
     /// The verdict on `trial`; `None` while there is none yet. VMs that are alike share one.
     pub(super) async fn verdict(&self, trial: Trial, host: &Host) -> Option<Verdict> {
-        let key = *blake3::Hasher::new().update(trial.xml.as_bytes()).update(host.software.as_bytes()).finalize().as_bytes();
+        let key =
+            *blake3::Hasher::new().update(trial.xml.as_bytes()).update(host.software.as_bytes()).finalize().as_bytes();
         let known = || self.verdicts.lock().get(&key).cloned();
-        if let Some((verdict, _)) = known().filter(|(_, until)| Instant::now() < *until) {
-            return Some(verdict);
+        if let Some(judged) = known().filter(|judged| Instant::now() < judged.until) {
+            return Some(judged.verdict);
         }
         let begun = async {
             let turn = Arc::clone(&self.turn).lock_owned().await;
-            if known().is_some_and(|(_, until)| Instant::now() < until) {
+            if known().is_some_and(|judged| Instant::now() < judged.until) {
                 return;
             }
             let (this, control) = (self.clone(), control(host, &self.disk(0)));
@@ -92,14 +100,14 @@ impl Trials {
                 let verdict = this.judge(trial, control).await;
                 let until = Instant::now() + if verdict == Verdict::Starts { PASSED_FOR } else { FAILED_FOR };
                 let mut verdicts = this.verdicts.lock();
-                verdicts.retain(|_, (_, until)| until.elapsed() < PASSED_FOR);
-                verdicts.insert(key, (verdict, until));
+                verdicts.retain(|_, judged| judged.until.elapsed() < PASSED_FOR);
+                verdicts.insert(key, Judged { verdict, until });
                 drop(turn);
             });
             _ = tried.await;
         };
         _ = timeout(PATIENCE, begun).await;
-        known().map(|(verdict, _)| verdict)
+        known().map(|judged| judged.verdict)
     }
 
     async fn judge(&self, trial: Trial, control: String) -> Verdict {
@@ -114,7 +122,9 @@ impl Trials {
             return Verdict::Untried(failure.said);
         }
         match self.run(Trial { xml: control, disks: vec![self.disk(0)], variables: None }).await {
-            Ok(Ok(())) => Verdict::Fails(failure.said.replace(&self.folder.join("domain.xml").display().to_string(), "its definition")),
+            Ok(Ok(())) => Verdict::Fails(
+                failure.said.replace(&self.folder.join("domain.xml").display().to_string(), "its definition"),
+            ),
             Ok(Err(failure)) => Verdict::Untried(failure.said),
             Err(refusal) => Verdict::Untried(refusal.message),
         }
@@ -128,7 +138,9 @@ impl Trials {
             clear(&folder)?;
             create_folder(&folder)?;
             for disk in &trial.disks {
-                File::create(disk).and_then(|empty| empty.set_len(DISK_BYTES)).map_err(|error| fault("create", disk, &error))?;
+                File::create(disk)
+                    .and_then(|empty| empty.set_len(DISK_BYTES))
+                    .map_err(|error| fault("create", disk, &error))?;
             }
             if let Some(bytes) = &trial.variables {
                 durable::replace_lightly(&variables, bytes)?;

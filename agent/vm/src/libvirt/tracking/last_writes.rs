@@ -65,7 +65,7 @@ struct Witness {
 impl Witness {
     /// Makes it at `path`, by way of `scratch`: no program is given a path in a folder that QEMU can change. Blocks.
     fn create(path: PathBuf, scratch: PathBuf, bytes: u64) -> Result<Self, Refusal> {
-        let data = Owned(scratch.with_added_extension("data"));
+        let data = Owned(scratch.with_extension("data"));
         let (draft, mut content) = Owned::create(scratch)?;
         let option = format!("data_file={}", data.0.to_string_lossy().replace(',', ",,"));
         qemu::change(&["create", "-q", "-f", "qcow2", "-o", &option], &draft.0, &bytes.to_string())?;
@@ -81,9 +81,11 @@ impl Witness {
 
     /// Makes an empty image at `front` that has its bitmap. Blocks.
     fn read(&self, front: PathBuf) -> Result<Owned, Refusal> {
-        let (copy, mut content) = Owned::create(front.with_added_extension("witness"))?;
+        let (copy, mut content) = Owned::create(front.with_extension("witness"))?;
         let mut file = &self.file;
-        file.rewind().and_then(|()| io::copy(&mut file, &mut content)).map_err(|error| fault("write", &copy.0, &error))?;
+        file.rewind()
+            .and_then(|()| io::copy(&mut file, &mut content))
+            .map_err(|error| fault("write", &copy.0, &error))?;
         let (front, _) = Owned::create(front)?;
         qemu::change(&["create", "-q", "-f", "qcow2"], &front.0, &self.bytes.to_string())?;
         let from = as_file_name(&copy.0, self.bytes);
@@ -137,7 +139,8 @@ impl Shutdown {
             let target = disk.image.target.as_str();
             let (path, scratch) = (beside.with_extension(target), host.scratch.file(number, target));
             let bytes = disk.image.bytes;
-            witnesses.insert(target.to_owned(), Arc::new(blocking(move || Witness::create(path, scratch, bytes)).await?));
+            witnesses
+                .insert(target.to_owned(), Arc::new(blocking(move || Witness::create(path, scratch, bytes)).await?));
         }
         let job = Self { vm, found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
         host.guard.arm(&Armed::Witnesses(vm))?;

@@ -150,7 +150,10 @@ impl Memory {
         let mut actions = Vec::new();
         for (disk, (top, _)) in disks.filter_map(|disk| self.disks.get_key_value(disk)) {
             let witness = format!("{WITNESS}{disk}");
-            actions.push(("blockdev-backup", json!({ "job-id": witness, "device": top, "target": witness, "sync": "none" })));
+            actions.push((
+                "blockdev-backup",
+                json!({ "job-id": witness, "device": top, "target": witness, "sync": "none" }),
+            ));
             actions.extend(marks.iter().map(|mark| merge(top, &mark.checkpoint, &witness, name)));
         }
         monitor::together(virsh, self.vm, actions).await

@@ -64,7 +64,9 @@ pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
 pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String> {
     let command = "Get-CimInstance Win32_NetworkAdapterConfiguration -Filter DHCPEnabled=True -ErrorAction Stop \
                    | ForEach-Object MACAddress";
-    let ran = agent.run("powershell.exe", &["-NoProfile", "-NonInteractive", "-Command", command].map(str::to_owned), "").await?;
+    let ran = agent
+        .run("powershell.exe", &["-NoProfile", "-NonInteractive", "-Command", command].map(str::to_owned), "")
+        .await?;
     match ran.code {
         0 => Ok(ran.output.split_whitespace().map(str::to_ascii_lowercase).collect()),
         code => Err(format!("powershell.exe ended with {code}: {}", ran.last_words)),

@@ -157,14 +157,21 @@ impl Deriving<'_> {
             _ => network.is_some_and(|one| one.is_switch || one.is_card || one.bridge.as_deref().is_some_and(filters)),
         };
         (adapter.child("vlan").is_some() && !takes_tags).then(|| {
-            format!("{} takes no VLAN tags on this node: that needs Open vSwitch, or libvirt 11 and `vlan_filtering`", quoted(name))
+            format!(
+                "{} takes no VLAN tags on this node: that needs Open vSwitch, or libvirt 11 and `vlan_filtering`",
+                quoted(name)
+            )
         })
     }
 
     /// A VM that comes home must not lose an adapter because a network is down for a moment.
     fn miss_own_network(&mut self, mac: &str, name: &str) {
         let message = format!("the network {} of adapter {} is not active on this node", quoted(name), quoted(mac));
-        self.missing("network_inactive", message, &format!("start it: `virsh net-start {}`, or bring that bridge up", quoted(name)));
+        self.missing(
+            "network_inactive",
+            message,
+            &format!("start it: `virsh net-start {}`, or bring that bridge up", quoted(name)),
+        );
     }
 
     /// How an adapter of `kind` joins what is called `name` here: its kind, and the attribute for the name.

@@ -19,15 +19,20 @@ pub(in crate::libvirt) fn zone_of(domain: &Element, of_host: Option<String>) -> 
 
 /// Another site has written it, and it becomes a path.
 fn is_zone(name: &str) -> bool {
-    let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_+-".contains(&byte));
+    let is_part = |part: &str| {
+        !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_+-".contains(&byte))
+    };
     name.len() <= 64 && name.split('/').all(is_part)
 }
 
 impl Deriving<'_> {
     pub(super) fn clock(&mut self, domain: &mut Element) {
         let is_local = |clock: &&mut Element| clock.is("offset", &["localtime"]) || clock.is("basis", &["localtime"]);
-        let Some(clock) = domain.child_mut("clock").filter(is_local).filter(|_| self.terms.retired.is_none()) else { return };
-        let home = self.machine.files.get(TIME_ZONE).and_then(|name| str::from_utf8(name).ok()).filter(|name| is_zone(name));
+        let Some(clock) = domain.child_mut("clock").filter(is_local).filter(|_| self.terms.retired.is_none()) else {
+            return;
+        };
+        let home =
+            self.machine.files.get(TIME_ZONE).and_then(|name| str::from_utf8(name).ok()).filter(|name| is_zone(name));
         if home.is_some() && home == self.host.time_zone.as_deref() {
             return;
         }
@@ -39,7 +44,8 @@ impl Deriving<'_> {
             return self.note("clock_zone", message, "no action is needed: the guest finds the time that it had");
         }
         let message = "the VM's clock has its host's local time, so it is wrong here if the sites' time zones differ";
-        let remedy = "upgrade Landfall at the VM's site and install `tzdata` on this node, or give the VM <clock offset='utc'/>";
+        let remedy =
+            "upgrade Landfall at the VM's site and install `tzdata` on this node, or give the VM <clock offset='utc'/>";
         self.note("clock_zone", message.to_owned(), remedy);
     }
 }

@@ -96,12 +96,18 @@ impl Deriving<'_> {
             return true;
         }
         let had_image = self.own && disk.child("source").is_some();
-        if let Some(path) = self.absent_path(disk).filter(|_| had_image) {
-            let message = format!("the image {} of the VM's disk {} is not there", quoted(&path), quoted(&target));
-            self.missing("disk_left_out", message, "mount its storage; or, if it is gone for good, make an empty image there");
+        let absent = self.absent_path(disk);
+        if let Some(path) = absent.as_ref().filter(|_| had_image && self.terms.left_from_here) {
+            let message = format!("the image {} of the VM's disk {} is not there", quoted(path), quoted(&target));
+            self.missing(
+                "disk_left_out",
+                message,
+                "mount its storage; or, if it is gone for good, make an empty image there",
+            );
             return false;
         }
-        let (code, what) = match had_image {
+        let has_image = had_image && absent.is_none();
+        let (code, what) = match has_image {
             true => ("disk_stayed", "the VM gets the image that it had here"),
             false => ("disk_left_out", "the VM starts without it"),
         };
@@ -109,7 +115,7 @@ impl Deriving<'_> {
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
         let remedy = format!("choose another point if it matters: `landfall point list {vm}` shows them");
         self.note(code, format!("disk {} is not in the recovery point: {what}", quoted(&target)), &remedy);
-        had_image
+        has_image
     }
 
     fn tpm(&mut self, tpm: &Element) -> bool {

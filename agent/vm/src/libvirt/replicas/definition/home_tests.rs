@@ -106,8 +106,9 @@ fn against_a_description_that_the_first_release_has_adapted_the_retired_one_wins
 #[test]
 fn another_node_of_home_and_a_test_there_get_no_device_of_the_old_host() {
     let mut case = home(PRIMARY, from_away(PRIMARY, |xml| xml));
-    case.terms.left_from_here = false;
     case.has = |path| !path.starts_with("/srv/");
+    assert!(Case::codes(&case.derive().missing).contains(&"disk_left_out"), "its own host awaits a mount");
+    case.terms.left_from_here = false;
     let derived = case.derive();
     assert!(!derived.xml.contains("<hostdev") && !derived.xml.contains("/srv/") && derived.xml.contains("port='5907'"));
     assert_eq!(Case::codes(&derived.missing), ["file_missing"], "its shared folder");

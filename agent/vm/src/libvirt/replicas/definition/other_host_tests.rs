@@ -45,7 +45,8 @@ fn windows_keeps_the_enlightenments_that_the_host_has() {
 
 #[test]
 fn huge_pages_are_counted_by_their_size() {
-    let memory = "<memory unit='GiB'>4</memory><memoryBacking><hugepages><page size='1' unit='G'/></hugepages></memoryBacking>";
+    let memory =
+        "<memory unit='GiB'>4</memory><memoryBacking><hugepages><page size='1' unit='G'/></hugepages></memoryBacking>";
     let has_them = |free: &[(u64, u64)]| {
         let mut case = Case::of(&vm(memory, ""));
         (case.host.huge_pages, case.host.offers.free_huge_pages) = (true, free.iter().copied().collect());
@@ -76,7 +77,8 @@ fn an_adapter_is_in_its_vlan_or_on_no_network() {
     assert_eq!(joins(tagged, |host| _ = host.renamed.insert("br0/20".into(), "br-dr".into())).unwrap(), "br-dr");
     assert_eq!(joins(grouped, |_| {}), None);
     let has_group = |host: &mut Host| {
-        host.described = BTreeMap::from([("default".to_owned(), Network { groups: set(&["dmz"]), ..Network::default() })]);
+        host.described =
+            BTreeMap::from([("default".to_owned(), Network { groups: set(&["dmz"]), ..Network::default() })]);
     };
     assert_eq!(joins(grouped, has_group).unwrap(), "dmz default");
 }

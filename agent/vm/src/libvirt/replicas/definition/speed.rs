@@ -6,7 +6,8 @@ use super::tree::Element;
 use super::{Deriving, listed};
 
 /// The enlightenments that libvirt has learnt late, with the version that first takes each (its `formatdomain` page).
-const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] = [("avic", (8, 10)), ("emsr_bitmap", (10, 7)), ("xmm_input", (10, 7))];
+const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] =
+    [("avic", (8, 10)), ("emsr_bitmap", (10, 7)), ("xmm_input", (10, 7))];
 /// The first libvirt that takes `<direct>` and `<extended>` within `<tlbflush>`.
 const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
 /// The first libvirt that takes the panic device `pvpanic`.
@@ -39,17 +40,26 @@ impl Deriving<'_> {
             processor.unset(&["match"]);
             processor.set("mode", "host-model");
             processor.remove(&["model", "vendor", "feature"]);
-            let message = format!("the CPU model {} is not known on this node: the VM gets the node's own", quoted(&model));
-            self.note("cpu_model", message, "install the libvirt and QEMU of the other site here if the guest must not notice");
+            let message =
+                format!("the CPU model {} is not known on this node: the VM gets the node's own", quoted(&model));
+            self.note(
+                "cpu_model",
+                message,
+                "install the libvirt and QEMU of the other site here if the guest must not notice",
+            );
         }
         let is_x86 = self.host.architecture == "x86_64" && !offers.cpu_features.is_empty();
         let is_lacking = |part: &mut Element| {
             is_x86 && part.name == "feature" && part.get("name").is_some_and(|name| !offers.cpu_features.contains(name))
         };
-        let lacking = processor.children.extract_if(.., is_lacking).filter(|feature| !feature.is("policy", &["disable", "forbid"]));
+        let lacking = processor
+            .children
+            .extract_if(.., is_lacking)
+            .filter(|feature| !feature.is("policy", &["disable", "forbid"]));
         let lacking: Vec<String> = lacking.filter_map(|feature| feature.get("name").map(str::to_owned)).collect();
         if !lacking.is_empty() {
-            let message = format!("these CPU features are not known on this node, and are left out: {}", listed(&lacking));
+            let message =
+                format!("these CPU features are not known on this node, and are left out: {}", listed(&lacking));
             self.note("cpu_features", message, "install the libvirt of the other site here if the guest needs them");
         }
         if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
@@ -62,7 +72,8 @@ impl Deriving<'_> {
     fn enlightenments(&mut self, all: &mut Element) {
         let host = self.host;
         let is_lacking = |part: &mut Element| {
-            let is_too_new = ENLIGHTENMENTS_SINCE.iter().any(|(name, since)| part.name == *name && host.version < *since);
+            let is_too_new =
+                ENLIGHTENMENTS_SINCE.iter().any(|(name, since)| part.name == *name && host.version < *since);
             let is_unlisted = match host.offers.enlightenments.is_empty() {
                 // It is part of Intel's virtualization.
                 true => part.name == "evmcs" && host.offers.vendor != "Intel",
@@ -76,17 +87,24 @@ impl Deriving<'_> {
             all.all_mut("tlbflush").into_iter().for_each(|flush| flush.children.clear());
         }
         if !lacking.is_empty() {
-            let message = format!("this node lacks these Hyper-V enlightenments, so they are left out: {}", listed(&lacking));
-            self.note("enlightenments", message, "no action is needed: Windows runs without them, at most a little slower");
+            let message =
+                format!("this node lacks these Hyper-V enlightenments, so they are left out: {}", listed(&lacking));
+            self.note(
+                "enlightenments",
+                message,
+                "no action is needed: Windows runs without them, at most a little slower",
+            );
         }
     }
 
     fn huge_pages(&mut self, domain: &mut Element) {
         let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
-        let Some(backing) = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some()) else {
+        let Some(backing) = domain.child_mut("memoryBacking").filter(|backing| backing.child("hugepages").is_some())
+        else {
             return;
         };
-        let size = backing.all("hugepages/page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
+        let size =
+            backing.all("hugepages/page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
         let size = size.filter(|size| *size > 0).unwrap_or(USUAL_HUGE_PAGE);
         let needed = memory.div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
@@ -95,8 +113,14 @@ impl Deriving<'_> {
             return;
         }
         backing.remove(&["hugepages"]);
-        let message = format!("the VM's memory is {needed} huge pages of {size} KiB, and this node has {free} free: it gets usual ones");
-        self.note("huge_pages", message, &format!("`virsh allocpages {size} {needed} --add` sets them aside on this node"));
+        let message = format!(
+            "the VM's memory is {needed} huge pages of {size} KiB, and this node has {free} free: it gets usual ones"
+        );
+        self.note(
+            "huge_pages",
+            message,
+            &format!("`virsh allocpages {size} {needed} --add` sets them aside on this node"),
+        );
     }
 
     fn panic_devices(&mut self, devices: &mut Element) {
@@ -105,7 +129,9 @@ impl Deriving<'_> {
             true => model == "pvpanic" && host.version < PVPANIC_SINCE,
             false => !host.offers.panic_models.contains(model),
         };
-        let lacking = devices.children.extract_if(.., |device| device.name == "panic" && device.get("model").is_some_and(is_lacking));
+        let lacking = devices
+            .children
+            .extract_if(.., |device| device.name == "panic" && device.get("model").is_some_and(is_lacking));
         if let Some(model) = lacking.last().as_ref().and_then(|device| device.get("model")) {
             let message = format!("this node has no panic device {}, so the VM starts without it", quoted(model));
             self.note("panic_device", message, "no action is needed: libvirt is only not told when the guest crashes");

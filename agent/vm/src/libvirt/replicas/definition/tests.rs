@@ -4,6 +4,7 @@ use roxmltree::{Document, Node};
 
 use super::super::host::Firmware;
 use super::super::host::tests::host;
+use super::super::networks::Network;
 use super::*;
 use crate::xml::{child, content, read};
 
@@ -176,6 +177,7 @@ fn a_test_is_a_vm_of_its_own_on_no_network() {
 fn adapters_find_their_network_by_its_name_here() {
     let mut host = host();
     host.networks.insert("backup".to_owned());
+    host.described.insert("backup".to_owned(), Network { groups: ["slow".to_owned()].into(), ..Network::default() });
     host.renamed.insert("br-lab".to_owned(), "ovs0".to_owned());
     let sources = |host: &Host| {
         let (xml, notes, _) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), host);
@@ -197,7 +199,8 @@ fn adapters_find_their_network_by_its_name_here() {
     let connected = ["bridge br-dr false", "network backup slow false", "bridge ovs0 true"].map(str::to_owned);
     assert_eq!(sources(&host), (connected.to_vec(), 0));
     // A bridge takes the place of a network, and the other way round.
-    host.renamed = [("br0", "default"), ("backup", "br-dr")].map(|(old, new)| (old.to_owned(), new.to_owned())).into();
+    host.renamed =
+        [("br0", "default"), ("backup/slow", "br-dr")].map(|(old, new)| (old.to_owned(), new.to_owned())).into();
     let swapped = ["network default false", "bridge br-dr false", "ethernet  false"].map(str::to_owned);
     assert_eq!(sources(&host), (swapped.to_vec(), 1));
 }
@@ -237,7 +240,7 @@ fn a_vm_is_bound_to_nothing_that_only_its_host_has() {
     assert!(result.contains("<memoryBacking><locked/></memoryBacking>") && result.contains("<vcpu cpuset='0-3,^2'>"));
     assert!(result.contains("<cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/></cputune>"), "{result}");
     assert!(!result.contains("numatune") && !result.contains("theirs"));
-    assert_eq!(notes, ["huge_pages", "placement"]);
+    assert_eq!(notes, ["placement", "huge_pages"]);
     let able = Host { huge_pages: true, last_node: 2, last_processor: 4, ..host() };
     assert_eq!(rewritten(&xml, &wanted(VmRole::FailedOver), &able).1, Vec::<String>::new());
 }
