@@ -85,8 +85,18 @@ struct History<'a> {
     detached: Option<PathBuf>,
     /// The copy of an image, and where it belongs.
     aside: Option<(PathBuf, PathBuf)>,
-    /// Each point that had all disks, and their sizes then.
-    past: Vec<(u64, Content, BTreeMap<String, u64>)>,
+    /// Whether the two disks have each other's first names.
+    is_swapped: bool,
+    /// Each point that had all disks.
+    past: Vec<Past>,
+}
+
+#[derive(Clone)]
+struct Past {
+    point: u64,
+    content: Content,
+    sizes: BTreeMap<String, u64>,
+    is_swapped: bool,
 }
 
 fn info(file: &Path) -> Value {
@@ -257,6 +267,7 @@ impl History<'_> {
                 self.define(&disks)
             }
             Swap if disks.len() == 2 && size(&disks["vda"]) == size(&disks["vdb"]) => {
+                self.is_swapped = !self.is_swapped;
                 self.define(&disks.keys().cloned().zip(disks.values().rev().cloned()).collect())
             }
             SetAside => {
@@ -314,7 +325,15 @@ impl History<'_> {
             }
             if found == now { Ok(()) } else { Err(format!("point {point} lacks a disk")) }
         });
-        self.past.push((checked, now, self.sizes()));
+        self.past.push(Past { point: checked, content: now, sizes: self.sizes(), is_swapped: self.is_swapped });
+    }
+
+    /// A restore writes into no image that another is based on.
+    fn remove_unused_images(&self) {
+        let chain = |top: PathBuf| std::iter::successors(Some(top), |file| backing(file));
+        let used: Vec<PathBuf> = self.disks().into_values().flat_map(chain).collect();
+        let all = (1..=self.files).map(|number| self.machine.folder.join(format!("{number}.qcow2")));
+        all.filter(|file| !used.contains(file)).for_each(|file| _ = fs::remove_file(file));
     }
 
     fn sizes(&self) -> BTreeMap<String, u64> {
@@ -323,7 +342,8 @@ impl History<'_> {
 
     /// Goes back to any earlier point: most are ticks by now. Returns whether it was done; a refusal changes nothing.
     fn rewind(&mut self, (r, p): (&Cluster, &Cluster)) -> bool {
-        let (point, then, sizes) = self.past[self.below(self.past.len() as u64) as usize].clone();
+        let Past { point, content: then, sizes, is_swapped } =
+            self.past[self.below(self.past.len() as u64) as usize].clone();
         // Each added disk begins a leg, and their number has a bound.
         let Ok(found) = exported(r, point).inspect_err(|why| assert!(why.contains("not_found"), "{why}")) else {
             return false;
@@ -339,8 +359,13 @@ impl History<'_> {
             return false;
         }
         for ((disk, hash), bytes) in self.content().iter().zip(self.sizes().values()) {
-            let has_grown = sizes.get(disk).is_some_and(|then| then < bytes);
-            assert!(has_grown || hash == then.get(disk).unwrap_or(&before[disk]), "{disk} is not as in {point}");
+            // A disk is the same under another name, and another one after it was detached.
+            let former = if (disk == "vda") == (is_swapped == self.is_swapped) { "vda" } else { "vdb" };
+            let has_grown = sizes.get(former).is_some_and(|then| then < bytes);
+            match answer.stdout.contains(&format!("its disk {disk} was added since")) {
+                true => assert_eq!(*hash, before[disk], "{disk} was to stay as it is"),
+                false => assert!(has_grown || Some(hash) == then.get(former), "{disk} is not as in {point}"),
+            }
         }
         let undo = number_after(&answer.stdout, "--point");
         assert_eq!((exported(r, undo), self.disks()), (Ok(before), images));
@@ -356,8 +381,15 @@ fn after_any_history_the_next_point_equals_the_disks() {
     let Some(site) = site("after any history the next point equals the disks", &["p1", "r1"]) else { return };
     let seed = landfall_kit::seed();
     let (machine, (r, p)) = (Machine::at(&site, &site.hosts()[0], MAIL), clusters(&site));
-    let mut history =
-        History { machine, random: SeededRandom::new(seed), files: 0, detached: None, aside: None, past: Vec::new() };
+    let mut history = History {
+        machine,
+        random: SeededRandom::new(seed),
+        files: 0,
+        detached: None,
+        aside: None,
+        is_swapped: false,
+        past: Vec::new(),
+    };
     history.define(&[("vda".to_owned(), history.machine.image("vda", "4M"))].into()).unwrap();
     history.up();
     history.io("vda", "write -P 1 0 4M").unwrap();
@@ -371,6 +403,7 @@ fn after_any_history_the_next_point_equals_the_disks() {
             .between_cycles((&r, &p), |history| steps.iter().for_each(|step| _ = history.take(*step, "vda").unwrap()));
         assert!(!is_tracked || read_whole() == before, "the changes of {steps:?} are known");
     }
+    history.remove_unused_images();
     assert!(history.rewind((&r, &p)));
     for round in 0..rounds(3, 100) {
         println!("seed {seed}, round {round}");

@@ -230,6 +230,9 @@ impl Survey {
             (None, _) => Ok(Fate::Gone),
             (Some(_), _) if content.change == Change::None => Ok(Fate::Unchanged),
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
+            (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
+                Err(objection.clone().remedy(format!("mend that, and repeat the restore; or {START_THERE}")))
+            }
             (Some(_), Some(objection)) => Err(objection.clone()),
             (Some(image), None) if self.is_restore() && content.bytes > image.bytes => {
                 let why = format!("its disk {} had {} bytes then, and is smaller now", disk.target, content.bytes);
