@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::sim::SeededRandom;
@@ -322,9 +323,12 @@ fn a_planned_move_waits_for_a_guest_whose_shutdown_outlasts_cycles() {
     replicated(&r, &p);
     let p1 = p.first();
     typed(p1, "site failover Home --yes --no-wait");
-    eventually(LONG, "two tries to find the VM held", || {
-        assert_eq!(p1.cli(["vm", "show", MAIL])["fault"], Value::Null);
-        p1.log().matches("is being read already").count() >= 2
+    let logged = || p1.log().matches("is being read already").count();
+    eventually(LONG, "a try to find the VM held", || logged() > 0);
+    let first = Instant::now();
+    eventually(LONG, "the time of another try", || {
+        assert_eq!((&p1.cli(["vm", "show", MAIL])["fault"], logged()), (&Value::Null, 1));
+        first.elapsed() > Duration::from_secs(20)
     });
     oracle.write(&machine, "vdb");
     host.virsh(&["destroy", MAIL, "--graceful"]);
