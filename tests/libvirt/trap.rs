@@ -14,6 +14,8 @@ use crate::stage::{LONG, MAIL};
 const VIRSH: &str = r#"#!/bin/bash
 here=${0%/*} PATH=${PATH#*:}
 is_step() {
+  # The trial of a definition comes at any time, and is no step.
+  case "$1" in *--autodestroy*) return 1 ;; esac
   word=
   { read -r word <"$here/set"; } 2>/dev/null
   case "$1" in *[\ \"]"${word:-no step}"[\ \"]*) ;; *) return 1 ;; esac
