@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
-use super::daemon::virsh::{ASK, CHANGE};
+use super::daemon::virsh::{ASK, CHANGE, MIGRATED};
 use super::domain::Domain;
 use super::host::{Host, field};
 use super::machine::Description;
@@ -162,7 +162,7 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
             "the VM is saved: a planned failover would lose what it has in its memory",
             format!("before one, run `virsh start {vm}`, or discard that memory: `virsh managedsave-remove {vm}`"),
         )
-    } else if state == "shut off (migrated)" {
+    } else if state == MIGRATED {
         (
             MIGRATED_AWAY,
             "the VM has migrated to another host",

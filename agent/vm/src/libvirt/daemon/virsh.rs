@@ -18,6 +18,14 @@ use tokio::time::timeout;
 use super::diagnosis;
 use super::shells::Shells;
 
+/// What `virsh domstate --reason` says of a VM that has gone on at another host.
+pub(in crate::libvirt) const MIGRATED: &str = "shut off (migrated)";
+
+/// At most `letters` of what libvirt or a guest has `said`, without those that would steer a terminal.
+pub(in crate::libvirt) fn printable(said: &str, letters: usize) -> String {
+    said.chars().filter(|letter| !letter.is_control()).take(letters).collect()
+}
+
 /// How long a call may take that only asks.
 pub const ASK: Duration = Duration::from_secs(20);
 /// How long a call may take that waits for the VM's lock: libvirt itself gives up after 30 s.

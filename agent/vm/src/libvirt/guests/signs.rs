@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::guest_agent::GuestAgent;
-use crate::libvirt::daemon::virsh::{ASK, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, Virsh, printable};
 use crate::libvirt::domain::Domain;
 use crate::site::{Guest, GuestQuestion};
 
@@ -93,7 +93,7 @@ fn system(text: &str) -> String {
     };
     let named = field("os.pretty-name").map(str::to_owned);
     let named = named.or_else(|| Some(format!("kernel {}", field("os.kernel-release")?))).unwrap_or_default();
-    named.chars().filter(|letter| !letter.is_control()).take(80).collect()
+    printable(&named, 80)
 }
 
 /// The IPv4 addresses in a table of `virsh domifaddr --full`, each with its hardware address.

@@ -12,7 +12,7 @@ use super::hook::{create_folder, write};
 use super::machine_disk::{tpm_folder, variables_file, within};
 use super::role::Role;
 use crate::aside::blocking;
-use crate::libvirt::daemon::virsh::{ASK, CHANGE, Trouble, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use crate::service::VmRole;
 use crate::xml::{child, content, read};
 
@@ -69,7 +69,7 @@ impl Domains {
 
     /// Whether a domain is off because its VM has gone on at another host.
     pub(super) async fn has_migrated(&self, vm: VmId) -> Result<bool, Refusal> {
-        Ok(self.virsh.run(ASK, &["domstate", &vm.to_string(), "--reason"]).await?.trim() == "shut off (migrated)")
+        Ok(self.virsh.run(ASK, &["domstate", &vm.to_string(), "--reason"]).await?.trim() == MIGRATED)
     }
 
     pub(super) async fn refuse_running(&self, vm: VmId) -> Result<(), Refusal> {

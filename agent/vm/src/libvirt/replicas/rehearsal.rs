@@ -22,6 +22,7 @@ use super::{Replicas, boot_disk, launching};
 use crate::aside::blocking;
 use crate::instant::Note;
 use crate::launching::Starter;
+use crate::libvirt::daemon::virsh::printable;
 use crate::service::{MISSING_AT_REPLICA, TRIAL_FAILED, Terms, VmRole};
 
 /// For how long a good rehearsal counts while the point's description stays: a host can lose a bridge or a secret.
@@ -126,7 +127,7 @@ impl Replicas {
 }
 
 fn does_not_start(vm: VmId, said: &str) -> Refusal {
-    let said: String = said.chars().filter(|letter| !letter.is_control()).take(SAID_MAX).collect();
+    let said = printable(said, SAID_MAX);
     Refusal::new(
         Class::Refused,
         TRIAL_FAILED,
@@ -137,7 +138,7 @@ fn does_not_start(vm: VmId, said: &str) -> Refusal {
 }
 
 fn untried(vm: VmId, why: &str) -> Note {
-    let why: String = why.chars().filter(|letter| !letter.is_control()).take(SAID_MAX).collect();
+    let why = printable(why, SAID_MAX);
     Note {
         vm,
         code: "not_tried".to_owned(),

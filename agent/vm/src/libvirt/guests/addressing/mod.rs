@@ -21,7 +21,7 @@ use self::programs::{Interface, NOT_YET, interfaces};
 use super::guest_agent::GuestAgent;
 use crate::instant::Note;
 use crate::libvirt::catalog::Catalog;
-use crate::libvirt::daemon::virsh::Virsh;
+use crate::libvirt::daemon::virsh::{Virsh, printable};
 use crate::libvirt::domain::Domain;
 use crate::libvirt::replicas::addresses::ADDRESSES;
 use crate::site::{ADDRESSES_NOT_SET, Addressed};
@@ -162,7 +162,7 @@ impl Tried {
             false if is_late && self.count >= TRIES => (self.why.as_str(), "set them at the guest's console"),
             _ => return Addressed::Pending,
         };
-        let why: String = why.chars().filter(|letter| !letter.is_control()).take(200).collect();
+        let why = printable(why, 200);
         let message = format!("the guest does not have {}: {why}", lacking.join(", "));
         let remedy =
             format!("{remedy}. If it is to keep others: `virsh metadata {vm} {ADDRESSES} --remove --live --config`");
