@@ -109,9 +109,9 @@ fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// How QEMU opens the witness at `path`.
+/// How QEMU opens the witness at `path`. It takes no lock: libvirt's AppArmor profile allows none in that folder.
 fn options(path: &Path, bytes: u64) -> Value {
-    let file = json!({ "driver": "file", "filename": path.to_string_lossy() });
+    let file = json!({ "driver": "file", "filename": path.to_string_lossy(), "locking": "off" });
     json!({ "driver": "qcow2", "file": file, "data-file": { "driver": "null-co", "size": bytes }, "backing": null })
 }
 
