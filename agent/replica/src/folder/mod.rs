@@ -64,6 +64,8 @@ mod kill_tests;
 #[cfg(test)]
 mod matrix_tests;
 #[cfg(test)]
+mod opening_tests;
+#[cfg(test)]
 mod test_primary;
 
 pub use chains::base;

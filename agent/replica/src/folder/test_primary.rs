@@ -191,3 +191,16 @@ pub(crate) fn check_points(store: &ReplicaStore, history: &BTreeMap<u64, Vec<(Di
 pub(crate) fn listed(store: &ReplicaStore) -> Vec<u64> {
     store.manifest().points.iter().map(|point| point.sequence).collect()
 }
+
+/// A primary with disks of `sizes`, and its replica with so many `points`.
+pub(crate) fn setup(sizes: &[usize], points: u64) -> (tempfile::TempDir, Primary, ReplicaStore) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), sizes, 3);
+    let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
+    store.set_recovery_points(3).unwrap();
+    for _ in 0..points {
+        primary.write();
+        primary.replicate(&mut store).unwrap();
+    }
+    (folder, primary, store)
+}

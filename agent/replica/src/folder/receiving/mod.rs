@@ -12,6 +12,8 @@ pub mod stage;
 #[cfg(test)]
 mod agreed_tests;
 #[cfg(test)]
+mod fill_tests;
+#[cfg(test)]
 mod head_tests;
 #[cfg(test)]
 mod moved_tests;

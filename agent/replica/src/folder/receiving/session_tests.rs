@@ -1,29 +1,14 @@
 //! What a session may and may not do to a replica, and what survives the session.
 
-use std::sync::Arc;
-
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, Fingerprint, Root, SenderEpoch};
 use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::{Content, Extent, Tip};
 
-use crate::folder::pins::Nothing;
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, stage};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, setup, stage};
 use crate::folder::*;
 use crate::image::durable::faults;
 use crate::image::extent;
-
-fn setup(sizes: &[usize], points: u64) -> (tempfile::TempDir, Primary, ReplicaStore) {
-    let folder = tempfile::tempdir().unwrap();
-    let mut primary = Primary::new(&folder.path().join("scratch"), sizes, 3);
-    let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
-    store.set_recovery_points(3).unwrap();
-    for _ in 0..points {
-        primary.write();
-        primary.replicate(&mut store).unwrap();
-    }
-    (folder, primary, store)
-}
 
 /// Whether a refusal of an old epoch says which one, both values and what to do.
 fn is_told(refusal: &Refusal, (code, field): (&str, &str), (found, seen): (&str, &str), remedy: &str) {
@@ -223,62 +208,6 @@ fn what_is_staged_whole_is_synced_with_its_name_before_that_is_answered() {
 }
 
 #[test]
-fn first_content_is_no_point_until_it_is_verified_and_goes_on_by_comparing() {
-    let (folder, mut primary, mut store) = setup(&[2_000_000, 300_000], 0);
-    let specs = primary.specs();
-    let state = store.admit(&epochs(), &specs, &[]).unwrap();
-    assert!(state.newest.is_none() && !state.comparable);
-    let wanted = primary.compared(&mut store);
-    let half = wanted.len() / 2;
-    for extent in &wanted[..half] {
-        store.fill(&epochs(), extent).unwrap();
-    }
-    assert!(store.points().is_empty());
-    drop(store);
-
-    let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
-    let state = store.admit(&epochs(), &specs, &[]).unwrap();
-    assert!(state.newest.is_none() && state.comparable);
-    let rest = primary.compared(&mut store);
-    let bytes = |extents: &[Extent]| extents.iter().map(extent::length).sum::<u64>();
-    assert_eq!(bytes(&rest), bytes(&wanted[half..]), "what was sent is not sent again");
-    for extent in &rest {
-        store.fill(&epochs(), extent).unwrap();
-    }
-    // The guest went on: what is left goes with the set.
-    primary.disks[0].1[77_777] ^= 1;
-    let extents = primary.compared(&mut store);
-    assert_eq!(extents.len(), 1);
-    let set = primary.set_with(None);
-    store.begin(&epochs(), &set).unwrap();
-    assert_eq!(store.finish(&epochs(), 0).unwrap_err().code, "root_mismatch");
-    assert!(listed(&store).is_empty(), "never a fuzzy point");
-    stage(&mut store, &set, &extents).unwrap();
-    assert!(listed(&store).is_empty());
-    store.commit().unwrap();
-    check_points(&store, &primary.history);
-    assert_eq!(store.fill(&epochs(), &extents[0]).unwrap_err().code, "not_filling");
-}
-
-#[test]
-fn a_first_copy_goes_on_after_its_sender_has_given_up_a_closing_change_set_that_was_not_whole() {
-    let (_folder, mut primary, mut store) = setup(&[300_000], 0);
-    store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let (extents, given_up) = (primary.compared(&mut store), primary.set_with(None));
-    store.begin(&epochs(), &given_up).unwrap();
-    store.append(&epochs(), &extents[0]).unwrap();
-
-    primary.disks[0].1[77_777] ^= 1;
-    store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let extents = primary.compared(&mut store);
-    extents.iter().for_each(|extent| store.fill(&epochs(), extent).unwrap());
-    stage(&mut store, &primary.set_with(None), &[]).unwrap();
-    assert_eq!(store.fill(&epochs(), &extents[0]).unwrap_err().code, "not_filling", "it may be acknowledged");
-    store.commit().unwrap();
-    check_points(&store, &primary.history);
-}
-
-#[test]
 fn a_resync_over_a_chain_makes_an_overlay_and_keeps_the_points() {
     let (folder, mut primary, mut store) = setup(&[1_000_000], 3);
     drop(store);
@@ -353,44 +282,6 @@ fn older_points_of_its_own_do_not_hide_newer_ones_that_only_another_node_has() {
 }
 
 #[test]
-fn a_lost_or_foreign_manifest_is_refused_and_nothing_is_removed() {
-    let (folder, primary, store) = setup(&[200_000], 2);
-    drop(store);
-    let (replica, kept) = (folder.path().join("r"), folder.path().join("kept"));
-    std::fs::rename(replica.join("manifest"), &kept).unwrap();
-    assert_eq!(ReplicaStore::open(&replica, VM).unwrap_err().code, "bad_manifest");
-    std::fs::write(replica.join("manifest"), b"landfall-replica 1 x\n{}").unwrap();
-    assert_eq!(ReplicaStore::open(&replica, VM).unwrap_err().code, "bad_manifest");
-    std::fs::rename(&kept, replica.join("manifest")).unwrap();
-    let other = landfall_proto::id::VmId(uuid::Uuid::from_u128(1));
-    assert_eq!(ReplicaStore::open(&replica, other).unwrap_err().code, "bad_manifest");
-    check_points(&ReplicaStore::open(&replica, VM).unwrap(), &primary.history);
-}
-
-#[test]
-fn a_damaged_log_of_a_commit_under_way_is_never_listed_nor_replaced() {
-    for at in [20_u64, 140_000, 131_100] {
-        let (folder, mut primary, mut store) = setup(&[500_000], 1);
-        primary.disks[0].1[..40_000].fill(7);
-        let (set, extents) = primary.next_set(store.state().newest);
-        stage(&mut store, &set, &extents).unwrap();
-        drop(store);
-        // As a crash right after the first step of a commit leaves it, and then a bit flips.
-        let replica = folder.path().join("r");
-        let mut log = std::fs::read(replica.join(layout::STAGED)).unwrap();
-        log[at as usize] ^= 1;
-        std::fs::write(replica.join(layout::APPLYING), log).unwrap();
-        std::fs::remove_file(replica.join(layout::STAGED)).unwrap();
-        let mut store = ReplicaStore::open(&replica, VM).unwrap();
-        assert!(store.fault().is_some(), "byte {at}");
-        assert_eq!(listed(&store), [1]);
-        assert!(store.begin(&epochs(), &set).is_err());
-        assert!(replica.join(layout::APPLYING).exists());
-        check_points(&store, &primary.history);
-    }
-}
-
-#[test]
 fn stores_readers_and_writers_can_be_moved_to_another_thread() {
     fn movable<T: Send + 'static>() {}
     movable::<ReplicaStore>();
@@ -402,48 +293,6 @@ fn stores_readers_and_writers_can_be_moved_to_another_thread() {
     movable::<crate::image::IndexWriter>();
     movable::<crate::image::ChangeSetWriter>();
     movable::<crate::image::ChangeSetReader>();
-}
-
-#[test]
-fn a_replica_that_was_acknowledged_is_never_begun_anew_where_its_storage_is_not_mounted() {
-    let (folder, primary, store) = setup(&[200_000], 2);
-    drop(store);
-    let (location, mounted) = (folder.path().join("location"), folder.path().join("mounted"));
-    let replica = location.join("r");
-    std::fs::create_dir(&mounted).unwrap();
-    std::fs::rename(folder.path().join("r"), mounted.join("r")).unwrap();
-    let refused = |what: &str| {
-        let refusal = ReplicaStore::open_acknowledged(&replica, VM, Arc::new(Nothing)).unwrap_err();
-        assert_eq!(refusal.code, "replica_missing", "{what}");
-        assert!(refusal.message.contains(&*replica.to_string_lossy()), "{refusal}");
-    };
-    refused("without the location");
-    assert!(!location.exists());
-    std::fs::create_dir(&location).unwrap();
-    refused("at an empty mount point");
-    assert_eq!(std::fs::read_dir(&location).unwrap().count(), 0, "nothing was made there");
-    // What a placement left there before anything was acknowledged is no replica either.
-    let mut left = ReplicaStore::open(&replica, VM).unwrap();
-    left.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    drop(left);
-    refused("over what was left");
-    std::fs::remove_dir_all(&location).unwrap();
-    assert!(ReplicaStore::open(&replica, VM).is_err(), "a location that is not there is not made");
-    std::fs::rename(&mounted, &location).unwrap();
-    check_points(&ReplicaStore::open_acknowledged(&replica, VM, Arc::new(Nothing)).unwrap(), &primary.history);
-}
-
-#[test]
-fn a_replica_whose_first_point_is_only_staged_is_not_missing() {
-    let (folder, mut primary, mut store) = setup(&[200_000], 0);
-    primary.write();
-    store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let extents = primary.compared(&mut store);
-    let set = primary.set_with(None);
-    stage(&mut store, &set, &extents).unwrap();
-    drop(store);
-    let mut store = ReplicaStore::open_acknowledged(&folder.path().join("r"), VM, Arc::new(Nothing)).unwrap();
-    store.commit().unwrap();
 }
 
 #[test]
