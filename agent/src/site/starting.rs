@@ -103,8 +103,8 @@ pub(super) async fn point_of(
     };
     let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
     let chosen = tick.into_iter().chain(point).max_by_key(|point| point.sequence);
-    if let Some((time, point)) = before.zip(chosen.as_ref()).filter(|(_, point)| points.last() != Some(*point)) {
-        dating::refuse_set_aside(state, vm, time, dating::name_of(point))?;
+    if let Some((time, point)) = before.zip(chosen.as_ref()) {
+        dating::refuse_set_aside(state, vm, &points, time, point)?;
     }
     Ok(chosen)
 }

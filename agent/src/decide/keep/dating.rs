@@ -125,9 +125,17 @@ pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result
     Err(Refusal::new(Class::Refused, "other_lineage", message).field("before").remedy(remedy))
 }
 
-/// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then.
-pub fn refuse_set_aside(state: &State, vm: VmId, time: UnixMillis, point: PointName) -> Result<(), Refusal> {
-    if !state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point) {
+/// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then. The newest of
+/// `points` is never refused: the site has no later state.
+pub fn refuse_set_aside(
+    state: &State,
+    vm: VmId,
+    points: &[Point],
+    time: UnixMillis,
+    point: &Point,
+) -> Result<(), Refusal> {
+    let is_set_aside = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == name_of(point));
+    if !is_set_aside || points.last() == Some(point) {
         return Ok(());
     }
     let number = point.sequence;

@@ -91,8 +91,8 @@ impl Replicas {
         let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());
         let tick = self.own_tick(replica, &store.trail(), &store.sound_points(), time)?;
         let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
-        if let Some(point) = point.filter(is_chosen).filter(|point| points.last() != Some(*point)) {
-            dating::refuse_set_aside(&state, vm, time, dating::name_of(point))?;
+        if let Some(point) = point.filter(is_chosen) {
+            dating::refuse_set_aside(&state, vm, &points, time, point)?;
         }
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is of {}", Utc(point.taken_at)));
