@@ -5,7 +5,7 @@ use landfall_proto::id::{Epoch, Fingerprint, Root, SenderEpoch};
 use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::{Content, Extent, Tip};
 
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, setup, stage};
+use crate::folder::test_primary::{VM, check_points, epochs, exported, listed, setup, stage};
 use crate::folder::*;
 use crate::image::durable::faults;
 use crate::image::extent;
