@@ -120,6 +120,8 @@ fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
     r1.cli(["failover", "test", MAIL, "--timeout", "2m"]);
     let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
+    let below = away.virsh(&["dumpxml", &format!("{MAIL} - Test")]).matches("<backingStore type=").count();
+    assert_eq!(below, 2 * 22, "the files below two disks");
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
 
     let known = exported(&r, "last");
@@ -128,8 +130,6 @@ fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
     r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);
     let told = console_says(away, MAIL, "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
-    let below = away.virsh(&["dumpxml", MAIL]).matches("<backingStore type=").count();
-    assert!(below == 0 || below >= 50, "{below} files below two disks: neither copied, nor as deep as intended");
     eventually(LONG, "a point with what it has written here", || {
         let name = format!("own-{}", goes_on(r1));
         exported(&r, &name) > number_after(&told, "begun at")

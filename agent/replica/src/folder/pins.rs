@@ -104,6 +104,8 @@ struct Held {
     freezes: u32,
     /// How often that was ended over their heads: an earlier wish counts no more.
     thaws: u64,
+    /// How often a file was replaced although it may be listed for a copy.
+    replacements: u64,
 }
 
 impl Shared {
@@ -187,6 +189,20 @@ impl Shared {
     /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.
     pub(super) fn has_new_forms(&self) -> bool {
         self.wants.level() >= Level(4)
+    }
+
+    /// Whether every program that may come to read the files merges a chain rightly in which a point skips older ones.
+    pub(super) fn may_skip_points(&self) -> bool {
+        self.wants.level() >= Level(6)
+    }
+
+    /// Ends the copies under way: a file that they have listed is about to be replaced.
+    pub(super) fn outdate_listings(&self) {
+        self.held().replacements += 1;
+    }
+
+    pub(super) fn replacements(&self) -> u64 {
+        self.held().replacements
     }
 
     pub(super) fn has_pins(&self) -> bool {

@@ -17,6 +17,7 @@ use crate::node::blocking::blocking;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::closing::End;
 use landfall_replica::folder::proofs::Damage;
+use landfall_vm::service::VmState;
 
 /// How often a reading's progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,6 +48,41 @@ impl Failover {
                 drop(timeout(REPAIR_PAUSE, states.wait_for(|state| !run.stands(state))).await);
                 return Err(refusal);
             }
+        }
+    }
+
+    /// Shortens long chains below the images, unless the VM may have them open. It is started even if that fails.
+    pub(super) async fn shorten_chains(
+        &self,
+        run: &Wanted,
+        store: &SharedStore,
+        folder: RunFolder,
+    ) -> Result<RunFolder, Refusal> {
+        if !folder.may_have_long_chains() || self.may_run(run, &folder) {
+            return Ok(folder);
+        }
+        let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
+        blocking(move || {
+            if let Err(refusal) = guard.shorten_below(&folder, &|| this.refuse_ended(&run)) {
+                let vm = run.replica.vm.id;
+                tracing::warn!(%vm, %refusal, "the files of the VM's newest recovery points could not be joined");
+            }
+            Ok(folder)
+        })
+        .await
+    }
+
+    /// Whether the VM of `run` is reported to run, or has been started since this host booted.
+    fn may_run(&self, run: &Wanted, folder: &RunFolder) -> bool {
+        let boot = self.node.vms.service().ok().map(|service| service.boot_id());
+        self.node.vms.vm(run.vm()).is_some_and(|report| report.state == VmState::Running)
+            || folder.started_in().is_some_and(|started| boot.is_none_or(|boot| boot == started))
+    }
+
+    fn refuse_ended(&self, run: &Wanted) -> Result<(), Refusal> {
+        match run.stands(&self.node.state()) {
+            true => Ok(()),
+            false => Err(Refusal::new(Class::Failed, "ended", "the failover was ended meanwhile")),
         }
     }
 
@@ -95,10 +131,7 @@ impl Failover {
                 if let Some(figures) = this.node.runs.lock().get_mut(&run.replica.vm.id) {
                     figures.prepared_bytes = bytes;
                 }
-                match run.stands(&this.node.state()) {
-                    true => Ok(()),
-                    false => Err(Refusal::new(Class::Failed, "ended", "the failover was ended meanwhile")),
-                }
+                this.refuse_ended(&run)
             };
             folder.make(&|target| run.is_raw(target), &mut progress)?;
             Ok(folder)

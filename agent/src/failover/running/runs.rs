@@ -53,7 +53,7 @@ pub(in crate::failover) struct Wanted {
 
 impl Wanted {
     /// The VM that the VM service gets to see.
-    fn vm(&self) -> VmId {
+    pub(super) fn vm(&self) -> VmId {
         if self.test { test_vm(self.id) } else { self.replica.vm.id }
     }
 
@@ -189,6 +189,7 @@ impl Failover {
             blocking(move || replicas.make_room(&replica, &mut guard)).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
+        let folder = self.shorten_chains(&run, &store, folder).await?;
         self.guard_points(vm).await?;
         if !test {
             // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM has moved.

@@ -13,7 +13,6 @@
 pub(super) mod addresses;
 mod archive;
 pub mod boot_disk;
-mod deep_chains;
 pub mod definition;
 pub(super) mod domains;
 mod homecoming;
@@ -46,7 +45,6 @@ use landfall_replica::image::durable::{folder_of, remove};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
-use self::deep_chains::{DeepChains, is_too_deep};
 use self::definition::tree::Element;
 use self::domains::{Domain, Domains};
 use self::hook::{Conditions, Hook};
@@ -66,6 +64,11 @@ pub use crate::{launching, retired::retired_definition};
 const LOCKS: &str = "locked";
 /// How long a failed-over VM may take to shut down before it is switched off: its caller waits for 30 s.
 const SHUTDOWN: Duration = Duration::from_secs(15);
+
+/// The remedy if libvirt cannot open as many files as a disk has.
+const TOO_MANY_FILES: &str = "this libvirt cannot open a disk with so many recovery points. Landfall joins their files if \
+    the storage has free room and every host of this site has version 0.4.0. Or end this test or failover, and \
+    choose an older point with --point";
 /// How often it is asked whether it is off.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the hook is looked at. If libvirt may no longer run it, no VM of this host starts.
@@ -85,7 +88,6 @@ pub struct Replicas {
     /// The replicas that could run here.
     rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
     trials: trial::Trials,
-    deep_chains: DeepChains,
     /// How long a failed-over VM may take to shut down.
     patience: Duration,
 }
@@ -110,7 +112,6 @@ impl Replicas {
             proven: Mutex::new(Ok(None)),
             usual: OnceCell::new(),
             rehearsed: parking_lot::Mutex::default(),
-            deep_chains: DeepChains::default(),
             patience: SHUTDOWN,
         }
     }
@@ -179,7 +180,6 @@ impl Replicas {
             let remedy = "another site has the right to run it: see `landfall failover status`";
             return refused("vm_locked", "is locked on this host", remedy);
         }
-        self.deep_chains.refuse_busy(vm)?;
         let id = vm.to_string();
         let start = ["start", &id];
         let mut started = self.domains.virsh.run(CHANGE, &start).await;
@@ -189,13 +189,13 @@ impl Replicas {
                 started = self.domains.virsh.run(CHANGE, &start).await;
             }
         }
-        if let Some(role) = found.role.as_ref().filter(|_| started.as_ref().is_err_and(is_too_deep)) {
-            self.deep_chains.flatten(&found, &role.folder).await?;
-            started = self.domains.virsh.run(CHANGE, &start).await;
-        }
         let Err(failure) = started else { return Ok(()) };
         if self.domains.is_running(vm).await? || (found.role.is_some() && self.start_adapted(&found).await?) {
             return Ok(());
+        }
+        // These words are json-c's, and are not translated.
+        if failure.said.contains("nesting too deep") {
+            return Err(Refusal::from(failure).field("vm").remedy(TOO_MANY_FILES));
         }
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.usual().await?.user);
         let closed = found.role.and_then(|role| closed_folder(Path::new(&role.folder), user));

@@ -17,6 +17,9 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::source::{Layers, Readable};
 
+/// Is asked before each piece that is copied. A refusal ends the work, and leaves the files as they were.
+pub type GoOn<'a> = &'a dyn Fn() -> Result<(), Refusal>;
+
 impl ReplicaStore {
     /// Folds what lies between listed points, as far as it is due and no pin reads it.
     pub(in crate::folder) fn fold(&mut self) -> Result<(), Refusal> {
@@ -60,10 +63,10 @@ impl ReplicaStore {
             if head.contains(file) {
                 let sizes = names[1..=between].iter().map(|name| self.size(name)).collect::<Result<Vec<_>, _>>()?;
                 if let Some(count) = folding::fold(&sizes) {
-                    self.fold_layers(&names[1..=count], &names[1 + count])?;
+                    self.fold_layers(&names[1..=count], &names[1 + count], &|| Ok(()))?;
                 }
             } else if !read.contains(file) {
-                self.fold_layers(&names[..=between], &names[1 + between])?;
+                self.fold_layers(&names[..=between], &names[1 + between], &|| Ok(()))?;
             }
         }
         Ok(())
@@ -93,10 +96,15 @@ impl ReplicaStore {
     }
 
     /// Replaces `layers`, which follow each other with the topmost first, by one overlay over `below`.
-    fn fold_layers(&self, layers: &[String], below: &str) -> Result<(), Refusal> {
+    pub(in crate::folder) fn fold_layers(
+        &self,
+        layers: &[String],
+        below: &str,
+        go_on: GoOn<'_>,
+    ) -> Result<(), Refusal> {
         let Some(top) = layers.first() else { return Ok(()) };
         let layout = self.layout();
-        let folded = write_folded(layout, layers, below, None).and_then(Overlay::complete);
+        let folded = write_folded(layout, layers, below, None, go_on).and_then(Overlay::complete);
         // On a full storage, the part that was written would take the last room.
         let folded = folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(top))))?;
         let _names = self.shared.renaming();
@@ -125,6 +133,7 @@ pub(in crate::folder) fn write_folded(
     layers: &[String],
     below: &str,
     patch: Option<&Patch>,
+    go_on: GoOn<'_>,
 ) -> Result<Overlay, Refusal> {
     let view = Layers::open(&layout.path(&layers[0]))?;
     let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
@@ -144,7 +153,7 @@ pub(in crate::folder) fn write_folded(
         }
         if found {
             chain::copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Copied::Data(data) => overlay.write(at, data),
+                Copied::Data(data) => go_on().and_then(|()| overlay.write(at, data)),
                 Copied::Zeroes(length) => overlay.zero(at, length),
             })?;
         }

@@ -6,6 +6,8 @@
 //! that one as it was. New points are taken meanwhile, up to [`POINTS_MAX`](crate::folder::manifest::POINTS_MAX) with those
 //! that are pinned; with `freeze` none are. A piece may be shorter than what was asked for: the rest of it is zero, so
 //! that the holes of a sparse file cost no bytes on the wire.
+//!
+//! A test or a failover does not wait for a copy: if it shortens a chain, the source refuses and the copy begins again.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,6 +32,8 @@ pub struct CopySource {
     pin: Pin,
     manifest: Vec<u8>,
     listing: CopyListing,
+    /// How many files had been replaced when the listing was made.
+    replacements: u64,
     /// The file that was read last: pieces of one file follow each other.
     open: Option<(String, File)>,
 }
@@ -70,7 +74,7 @@ impl ReplicaStore {
         files.extend(self.trail().files());
         let damaged = self.manifest().points.iter().filter(|point| self.is_damaged(point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };
-        Ok(CopySource { pin, manifest, listing, open: None })
+        Ok(CopySource { pin, manifest, listing, replacements: self.shared.replacements(), open: None })
     }
 }
 
@@ -124,7 +128,12 @@ impl CopySource {
         Ok(runs)
     }
 
+    /// The size of a listed file. Refused if the listing is out of date.
     fn size(&self, file: &str) -> Result<u64, Refusal> {
+        if self.pin.shared().replacements() != self.replacements {
+            let message = "a test or a failover has changed the replica's files since they were listed";
+            return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("list the files again"));
+        }
         let size = self.listing.files.iter().find(|(name, _)| name == file).map(|(_, size)| *size);
         size.ok_or_else(|| Refusal::not_found("file", file).remedy("read one of the listed files"))
     }

@@ -9,17 +9,21 @@ use std::time::Duration;
 
 use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
+use landfall_proto::level::Level;
 use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
+use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::super::closing::{End, Host};
-use crate::folder::ReplicaStore;
+use super::super::shortening::FILES_MOST;
 use crate::folder::chains::chain::chain;
+use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
+use crate::folder::{Import, ReplicaStore, RunFolder};
 use crate::image::durable::faults;
 use crate::image::test_disk::whole;
 use crate::image::{Image, ImageFormat, Source};
@@ -137,14 +141,42 @@ impl Outage {
         self.open = None;
     }
 
+    fn run(&mut self, point: u64) -> RunFolder {
+        let run = self.store.begin_run(RUN, self.name(point), true).unwrap();
+        run.make(&|_| false, &mut |_| Ok(())).unwrap();
+        run
+    }
+
+    /// How many files the longest disk of `point` has.
+    fn depth(&self, point: u64) -> usize {
+        let disks = self.store.manifest().point(point).unwrap().disks.iter();
+        disks.map(|disk| chain(self.store.layout(), &disk.file).unwrap().len()).max().unwrap()
+    }
+
+    fn shortened_run(&mut self, point: u64, fails_at: Option<u64>) -> RunFolder {
+        let mut run = self.run(point);
+        faults::fail_from(fails_at.map(|step| step * step), rustix::io::Errno::IO.raw_os_error());
+        let first_try = self.store.shorten_below(&run, &|| Ok(()));
+        faults::fail_from(None, 0);
+        if first_try.is_err() && fails_at.is_some() {
+            drop(run);
+            self.reopen();
+            run = self.run(point);
+            self.store.shorten_below(&run, &|| Ok(())).unwrap();
+        } else {
+            first_try.unwrap();
+        }
+        assert!(self.depth(point) <= FILES_MOST, "{} files", self.depth(point));
+        run
+    }
+
     /// Starts the VM from `point`, as a failover does, or a restore or a restart after it.
     fn start_from(&mut self, point: u64, fails_at: Option<u64>) {
         self.site.committed.lock().start = Some(point);
         if self.committed().first_own.is_some() {
             self.end_run();
         }
-        let run = self.store.begin_run(RUN, self.name(point), true).unwrap();
-        run.make(&|_| false, &mut |_| Ok(())).unwrap();
+        let run = self.shortened_run(point, fails_at);
         let files = run.point().entry().disks.iter().flat_map(|disk| chain(self.store.layout(), &disk.file).unwrap());
         self.below = files.map(|file| (file.clone(), fs::read(self.store.folder().join(file)).unwrap())).collect();
         let (target, content) = self.vm.history[&point][0].clone();
@@ -208,10 +240,15 @@ struct Usage {
     bytes: u64,
 }
 
-fn history(seed: u64) {
+/// A history of a replica that keeps a number of older points out of `recovery_points`.
+fn history(seed: u64, recovery_points: Range<u8>) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut outage = Outage::new(seed, [0, 8, 3600][seed as usize % 3], random.random_range(0..5));
-    outage.cycles(3);
+    let cycles = 3 + usize::from(recovery_points.start);
+    let mut outage = Outage::new(seed, [0, 8, 3600][seed as usize % 3], random.random_range(recovery_points));
+    outage.cycles(cycles);
+    if outage.depth(outage.vm.sequence) > FILES_MOST {
+        outage.start_from(outage.vm.sequence - seed % 3, None);
+    }
     for step in 0..40 {
         let (kind, points, committed) = (random.random_range(0..12), listed(&outage.store), outage.committed());
         println!("LANDFALL_SEED={seed}, step {step}: {kind} with {points:?} and {committed:?}");
@@ -235,7 +272,73 @@ fn history(seed: u64) {
 #[test]
 fn after_any_outage_every_point_is_what_was_sent() {
     let first = seed();
-    (first..first + rounds(5, 300)).for_each(history);
+    (first..first + rounds(5, 300)).for_each(|seed| history(seed, 0..5));
+}
+
+#[test]
+fn after_any_outage_of_a_replica_with_a_long_chain_every_point_is_what_was_sent() {
+    let first = seed();
+    (first..first + rounds(2, 100)).for_each(|seed| history(seed, 24..25));
+}
+
+#[test]
+fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
+    let mut outage = Outage::new(1, 0, 24);
+    outage.cycles(26);
+    let mut interrupted = outage.store.copy_source(false).unwrap();
+    assert_eq!(outage.depth(26), 25);
+    drop(outage.shortened_run(26, None));
+    assert_eq!(interrupted.read("manifest", 0, 1).unwrap_err().code, "not_listed");
+    assert!(!outage.store.is_touched(26), "the new file is taken for another program's");
+    check_with_qemu(&outage.store);
+    drop(interrupted);
+
+    let (mut source, there) = (outage.store.copy_source(false).unwrap(), outage.root.path().join("there"));
+    let mut import = Import::begin(&there, VM, source.listing().clone()).unwrap();
+    while let Some(step) = import.next_step() {
+        import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+    }
+    assert_eq!(import.finish().unwrap(), [0_u64; 0], "damaged points");
+    check_points(&ReplicaStore::open(&there, VM).unwrap(), &outage.vm.history);
+    drop(source);
+
+    outage.end_run();
+    while listed(&outage.store)[0] <= 26 {
+        outage.cycles(1);
+        outage.check();
+    }
+    let points = listed(&outage.store);
+    assert_eq!((outage.depth(points[0]), outage.depth(points[24])), (1, 25), "the chain is whole again");
+}
+
+#[test]
+fn a_run_that_has_ended_stops_the_shortening_and_leaves_no_file() {
+    let mut outage = Outage::new(1, 0, 24);
+    outage.cycles(25);
+    let run = outage.run(25);
+    let before = outage.usage().files;
+    let ended = || Err(Refusal::new(Class::Failed, "ended", "it was cancelled"));
+    assert_eq!(outage.store.shorten_below(&run, &ended).unwrap_err().code, "ended");
+    assert_eq!((outage.depth(25), outage.usage().files), (25, before));
+    outage.check();
+}
+
+#[test]
+fn no_chain_is_shortened_while_a_host_has_an_older_version() {
+    #[derive(Debug)]
+    struct Older;
+    impl Wants for Older {
+        fn level(&self) -> Level {
+            Level(5)
+        }
+    }
+    let mut outage = Outage::new(1, 0, 24);
+    outage.cycles(25);
+    outage.store = ReplicaStore::open(&outage.root.path().join("none"), VM).unwrap();
+    outage.store = ReplicaStore::open_wanted(&outage.root.path().join("replica"), VM, Arc::new(Older)).unwrap();
+    let run = outage.run(25);
+    outage.store.shorten_below(&run, &|| Ok(())).unwrap();
+    assert_eq!(outage.depth(25), 25);
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod fork;
 pub(super) mod moving_in;
 pub mod old_images;
 pub mod run;
+mod shortening;
 
 #[cfg(test)]
 mod run_tests;
