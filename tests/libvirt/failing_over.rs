@@ -121,7 +121,8 @@ fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
     let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
     let below = away.virsh(&["dumpxml", &format!("{MAIL} - Test")]).matches("<backingStore type=").count();
-    assert_eq!(below, 2 * 22, "the files below two disks");
+    // The oldest points are merged meanwhile, one each second.
+    assert!((2 * 12..=2 * 22).contains(&below), "{below} files below two disks");
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
 
     let known = exported(&r, "last");
