@@ -66,6 +66,12 @@ pub fn start(machine: &Machine<'_>, purpose: Purpose, devices: &str) {
     machine.host.virsh(&["start", &machine.name]);
 }
 
+/// Starts it, and waits for its agent. libvirt would miss an agent that starts during the first copy.
+pub fn boot(machine: &Machine<'_>, purpose: Purpose) {
+    start(machine, purpose, "");
+    run(machine.host, &machine.name, "true");
+}
+
 /// What a script prints in the guest of `vm`, once its agent answers.
 pub fn run(host: &Host, vm: &str, script: &str) -> String {
     let ask = |command: &str, arguments: Value| {

@@ -33,7 +33,7 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home() {
     allow_return(&p);
     r.first().cli(["settings", "set", "replication_enabled=true", "rewind=24h"]);
     let machine = Machine::at(&site, home, MAIL);
-    debian::start(&machine, Purpose::Database, "");
+    debian::boot(&machine, Purpose::Database);
     listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "5"]);
     let at_home = debian::rows_after(home, MAIL, &[]);

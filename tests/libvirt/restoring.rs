@@ -26,7 +26,7 @@ fn debians_dropped_table_comes_back_and_a_second_command_undoes_that() {
     let Some(site) = site("Debian's dropped table comes back", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (r1, p1) = (r.first(), p.first());
-    debian::start(&Machine::at(&site, host, MAIL), Purpose::Database, "");
+    debian::boot(&Machine::at(&site, host, MAIL), Purpose::Database);
     r1.cli(["settings", "set", "rewind=24h"]);
     listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "5", "--recovery-points", "0"]);
