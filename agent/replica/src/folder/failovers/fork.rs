@@ -140,7 +140,3 @@ impl ReplicaStore {
         Ok(Some(newest).filter(|_| !self.manifest.doubted))
     }
 }
-
-#[cfg(test)]
-#[path = "fork_tests.rs"]
-mod tests;

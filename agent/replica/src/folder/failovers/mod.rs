@@ -10,4 +10,6 @@ pub mod run;
 mod shortening;
 
 #[cfg(test)]
+mod outage_tests;
+#[cfg(test)]
 mod run_tests;

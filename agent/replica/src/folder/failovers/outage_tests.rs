@@ -17,8 +17,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::super::closing::{End, Host};
-use super::super::shortening::FILES_MOST;
+use super::closing::{End, Host};
+use super::shortening::FILES_MOST;
 use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;
