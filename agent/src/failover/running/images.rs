@@ -58,12 +58,16 @@ impl Failover {
         store: &SharedStore,
         folder: RunFolder,
     ) -> Result<RunFolder, Refusal> {
-        if !folder.may_have_long_chains() || self.may_run(run, &folder) {
+        if self.may_run(run, &folder) {
+            return Ok(folder);
+        }
+        let (is_long, folder) = blocking(move || Ok((folder.may_have_long_chains(), folder))).await?;
+        if !is_long {
             return Ok(folder);
         }
         let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
         blocking(move || {
-            if let Err(refusal) = guard.shorten_below(&folder, &|| this.refuse_ended(&run)) {
+            if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.refuse_ended(&run)) {
                 let vm = run.replica.vm.id;
                 tracing::warn!(%vm, %refusal, "the files of the VM's newest recovery points could not be joined");
             }

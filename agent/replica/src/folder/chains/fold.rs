@@ -6,6 +6,7 @@
 //! two points, however many change sets there are. What a pin may read is left alone until it is dropped.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use landfall_proto::{Class, Refusal};
 
@@ -13,12 +14,10 @@ use super::chain::{self, Copied, Overlay, OwnClusters};
 use super::folding;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{POINTS_MAX, PointEntry};
+use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::source::{Layers, Readable};
-
-/// Is asked before each piece that is copied. A refusal ends the work, and leaves the files as they were.
-pub type GoOn<'a> = &'a dyn Fn() -> Result<(), Refusal>;
 
 impl ReplicaStore {
     /// Folds what lies between listed points, as far as it is due and no pin reads it.
@@ -63,10 +62,10 @@ impl ReplicaStore {
             if head.contains(file) {
                 let sizes = names[1..=between].iter().map(|name| self.size(name)).collect::<Result<Vec<_>, _>>()?;
                 if let Some(count) = folding::fold(&sizes) {
-                    self.fold_layers(&names[1..=count], &names[1 + count], &|| Ok(()))?;
+                    self.fold_layers(&names[1..=count], &names[1 + count])?;
                 }
             } else if !read.contains(file) {
-                self.fold_layers(&names[..=between], &names[1 + between], &|| Ok(()))?;
+                self.fold_layers(&names[..=between], &names[1 + between])?;
             }
         }
         Ok(())
@@ -96,20 +95,30 @@ impl ReplicaStore {
     }
 
     /// Replaces `layers`, which follow each other with the topmost first, by one overlay over `below`.
-    pub(in crate::folder) fn fold_layers(
+    fn fold_layers(&self, layers: &[String], below: &str) -> Result<(), Refusal> {
+        let Some(top) = layers.first() else { return Ok(()) };
+        let folded = self.draft_fold(layers, below, &mut |_| Ok(()))?;
+        self.replace_layer(top, &folded)
+    }
+
+    /// Writes that overlay under a temporary name, which it gives. A refusal of `progress` leaves no file.
+    pub(in crate::folder) fn draft_fold(
         &self,
         layers: &[String],
         below: &str,
-        go_on: GoOn<'_>,
-    ) -> Result<(), Refusal> {
-        let Some(top) = layers.first() else { return Ok(()) };
+        progress: Progress<'_>,
+    ) -> Result<PathBuf, Refusal> {
         let layout = self.layout();
-        let folded = write_folded(layout, layers, below, None, go_on).and_then(Overlay::complete);
+        let folded = write_folded(layout, layers, below, None, progress).and_then(Overlay::complete);
         // On a full storage, the part that was written would take the last room.
-        let folded = folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(top))))?;
+        folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(&layers[0]))))
+    }
+
+    /// Gives the file `draft` the name of `layer`.
+    pub(in crate::folder) fn replace_layer(&self, layer: &str, draft: &Path) -> Result<(), Refusal> {
         let _names = self.shared.renaming();
-        durable::rename(&folded, &layout.path(top))?;
-        durable::sync_folder(layout.folder())
+        durable::rename(draft, &self.layout().path(layer))?;
+        durable::sync_folder(self.layout().folder())
     }
 }
 
@@ -133,7 +142,7 @@ pub(in crate::folder) fn write_folded(
     layers: &[String],
     below: &str,
     patch: Option<&Patch>,
-    go_on: GoOn<'_>,
+    progress: Progress<'_>,
 ) -> Result<Overlay, Refusal> {
     let view = Layers::open(&layout.path(&layers[0]))?;
     let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
@@ -153,7 +162,7 @@ pub(in crate::folder) fn write_folded(
         }
         if found {
             chain::copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Copied::Data(data) => go_on().and_then(|()| overlay.write(at, data)),
+                Copied::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
                 Copied::Zeroes(length) => overlay.zero(at, length),
             })?;
         }

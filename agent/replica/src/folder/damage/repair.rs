@@ -293,7 +293,7 @@ impl ReplicaStore {
             durable::set_read_only(&path, true)?;
             return written;
         };
-        let file = write_folded(layout, &names[..1], below, Some(patch), &|| Ok(()))?.complete()?;
+        let file = write_folded(layout, &names[..1], below, Some(patch), &mut |_| Ok(()))?.complete()?;
         let _names = self.shared.renaming();
         durable::rename(&file, &path)?;
         durable::sync_folder(layout.folder())

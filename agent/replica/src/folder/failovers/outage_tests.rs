@@ -156,13 +156,13 @@ impl Outage {
     fn shortened_run(&mut self, point: u64, fails_at: Option<u64>) -> RunFolder {
         let mut run = self.run(point);
         faults::fail_from(fails_at.map(|step| step * step), rustix::io::Errno::IO.raw_os_error());
-        let first_try = self.store.shorten_below(&run, &|| Ok(()));
+        let first_try = self.store.shorten_below(&run, &mut |_| Ok(()));
         faults::fail_from(None, 0);
         if first_try.is_err() && fails_at.is_some() {
             drop(run);
             self.reopen();
             run = self.run(point);
-            self.store.shorten_below(&run, &|| Ok(())).unwrap();
+            self.store.shorten_below(&run, &mut |_| Ok(())).unwrap();
         } else {
             first_try.unwrap();
         }
@@ -317,9 +317,11 @@ fn a_run_that_has_ended_stops_the_shortening_and_leaves_no_file() {
     outage.cycles(25);
     let run = outage.run(25);
     let before = outage.usage().files;
-    let ended = || Err(Refusal::new(Class::Failed, "ended", "it was cancelled"));
-    assert_eq!(outage.store.shorten_below(&run, &ended).unwrap_err().code, "ended");
+    let mut copy = outage.store.copy_source(false).unwrap();
+    let mut ended = |_| Err(Refusal::new(Class::Failed, "ended", "it was cancelled"));
+    assert_eq!(outage.store.shorten_below(&run, &mut ended).unwrap_err().code, "ended");
     assert_eq!((outage.depth(25), outage.usage().files), (25, before));
+    assert!(copy.read("manifest", 0, 1).is_ok(), "a copy to another host was ended for nothing");
     outage.check();
 }
 
@@ -337,7 +339,7 @@ fn no_chain_is_shortened_while_a_host_has_an_older_version() {
     outage.store = ReplicaStore::open(&outage.root.path().join("none"), VM).unwrap();
     outage.store = ReplicaStore::open_wanted(&outage.root.path().join("replica"), VM, Arc::new(Older)).unwrap();
     let run = outage.run(25);
-    outage.store.shorten_below(&run, &|| Ok(())).unwrap();
+    outage.store.shorten_below(&run, &mut |_| Ok(())).unwrap();
     assert_eq!(outage.depth(25), 25);
 }
 

@@ -7,7 +7,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::run::RunFolder;
 use crate::folder::chains::chain;
-use crate::folder::chains::fold::GoOn;
+use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::free_bytes;
 
@@ -16,7 +16,7 @@ use crate::image::durable::free_bytes;
 pub(super) const FILES_MOST: usize = 22;
 
 impl RunFolder {
-    /// Whether [`ReplicaStore::shorten_below`] may have something to do. Reads only the headers of files.
+    /// Whether [`ReplicaStore::shorten_below`] may have something to do. It needs no lock of the store.
     pub fn may_have_long_chains(&self) -> bool {
         !self.long_chains().is_ok_and(|long| long.is_empty())
     }
@@ -34,9 +34,9 @@ impl RunFolder {
 impl ReplicaStore {
     /// Shortens the chains below the overlays of `run`, whose VM does not run yet. Repeating it is harmless.
     ///
-    /// It gives up if `go_on` refuses, or if half of the room that was free has gone. Other runs write beside it, and
+    /// It gives up if `progress` refuses, or if half of the room that was free has gone. Other runs write beside it, and
     /// most versions of libvirt start a VM without this.
-    pub fn shorten_below(&mut self, run: &RunFolder, go_on: GoOn<'_>) -> Result<(), Refusal> {
+    pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
         let long = run.long_chains()?;
         if long.is_empty() || !self.shared.may_skip_points() {
             return Ok(());
@@ -44,11 +44,12 @@ impl ReplicaStore {
         self.refuse_overwritten()?;
         self.check_untouched()?;
         let spared = free_bytes(self.folder())? / 2;
-        let go_on = || go_on().and_then(|()| self.require_free(spared));
-        self.shared.outdate_listings();
+        let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free(spared));
         let shortened = long.iter().try_for_each(|names| {
             let (folded, below) = names.split_at(names.len() + 1 - FILES_MOST);
-            self.fold_layers(folded, &below[0], &go_on)
+            let draft = self.draft_fold(folded, &below[0], &mut progress)?;
+            self.shared.outdate_listings();
+            self.replace_layer(&folded[0], &draft)
         });
         self.record_stamps().and(shortened)?;
         // A change set that is being applied has files that no point lists yet.

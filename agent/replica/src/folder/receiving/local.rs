@@ -14,6 +14,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::seam::Clock;
 
 use super::fill::fill_one;
+use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::index::{HashIndex, IndexWriter};
 use crate::image::scan::{Baseline, ExtentSink, scan};
@@ -22,9 +23,6 @@ use crate::image::tree::{self, content_root_of};
 
 /// A disk and where its content is read.
 pub type Local<'a> = (DiskSpec, &'a dyn Readable);
-
-/// Called with the bytes that were read so far; a refusal ends the reading.
-pub type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<(), Refusal>;
 
 /// Takes extents, and hears how far the pass has got.
 struct Taking<'a, F> {
