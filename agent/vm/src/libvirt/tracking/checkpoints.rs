@@ -131,8 +131,12 @@ pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -
     }
 }
 
-/// Removes Landfall's bitmaps from an image that no QEMU has open. Blocks.
+/// Removes Landfall's bitmaps from an image file. QEMU's lock refuses one that any host has open. Blocks.
 pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
+    // The lock on a volume does not reach other hosts, where its VM may run.
+    if qemu::is_device(&image.path) {
+        return Ok(());
+    }
     let top = layers::chain(&image.path, image.format == ImageFormat::Qcow2).into_iter().next().unwrap_or_default();
     top.bitmaps.iter().try_for_each(|(name, _)| qemu::change(&["bitmap", "--remove", "-f", "qcow2"], &image.path, name))
 }
@@ -151,7 +155,7 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
             tracing::info!(%vm, %failure, "a bitmap was not deleted");
         }
     } else {
-        // libvirt removes bitmaps only while the VM runs. QEMU's lock refuses an image that another host has open.
+        // libvirt removes bitmaps only while the VM runs.
         let images: Vec<Image> = found.into_iter().filter(|found| found.tracked).map(|found| found.image).collect();
         let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
         blocking(move || {
