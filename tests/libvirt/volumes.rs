@@ -1,14 +1,24 @@
 //! Raw files and block devices.
 
+use std::fs;
+
 use landfall_kit::process::{Cluster, eventually, pair};
 use landfall_kit::volume::Volume;
 
+use crate::clustering::Encrypted;
 use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site::Users;
 use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP};
 use crate::stage::{allow_return, cluster, clusters, goes_on, listed, node, reading, replicated, shows};
 use crate::{site, site_with};
+
+/// `volume` as the disk vda.
+fn block(volume: &Volume, format: &str) -> String {
+    let (driver, source) =
+        (format!("<driver name='qemu' type='{format}'/>"), format!("<source dev='{}'/>", volume.device));
+    format!("<disk type='block'>{driver}{source}<target dev='vda' bus='virtio'/></disk>")
+}
 
 #[test]
 fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
@@ -39,6 +49,97 @@ fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
     goes_on(p.first());
     oracle.write(&Machine::at(&site, &site.hosts()[1], MAIL), "vda");
     oracle.arrives(&p, "the reversal");
+}
+
+/// libvirt does so by default. The other tests turn it off, because not every machine allows it.
+#[test]
+fn a_paused_vm_keeps_its_volume_tracked_where_libvirt_gives_each_qemu_its_own_devices() {
+    let test = "a paused VM on a volume";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let host = &site.hosts()[0];
+    let settings = host.folder().join("etc/qemu.conf");
+    fs::write(&settings, fs::read_to_string(&settings).unwrap().replace("namespaces=[]", "namespaces=['mount']"))
+        .unwrap();
+    host.kill_daemon();
+    host.start_daemon();
+    host.wait_ready();
+    let (r, p) = clusters(&site);
+    let machine = Machine::at(&site, host, MAIL);
+    machine.define(&[], &block(&volume, "raw"));
+    machine.start();
+    let mut oracle = Oracle::default();
+    oracle.resize("vda", 4 * MIB);
+    replicated(&r, &p);
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "a write");
+    shows(p.first(), "a point of a VM that runs", |shown| shown["freeze"] == "tracked");
+
+    // Restored while it is paused, it begins no job: its volume is read as that of a VM that is off.
+    oracle.write(&machine, "vda");
+    eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
+    host.virsh(&["start", MAIL]);
+    assert_eq!(host.virsh(&["domstate", MAIL]), "paused");
+    oracle.arrives(&r, "a restore");
+    goes_on(r.first());
+}
+
+#[test]
+fn a_volume_that_another_host_has_written_is_not_read_from_this_hosts_cache() {
+    let test = "a volume behind a stale cache";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 4 << 20) else { return };
+    let (r, p) = clusters(&site);
+    Machine::at(&site, &site.hosts()[0], MAIL).define(&[], &block(&volume, "raw"));
+    let mut oracle = Oracle::default();
+    oracle.resize("vda", 4 * MIB);
+    // The cache keeps this reading, because `volume` holds the device open.
+    fs::read(&volume.device).unwrap();
+    oracle.write_image(path(volume.storage.path()), "vda");
+    assert_eq!(fs::read(&volume.device).unwrap()[0], 0, "the cache has the old block");
+    replicated(&r, &p);
+    oracle.arrives(&r, "the other host's write");
+}
+
+#[test]
+fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_ends() {
+    let test = "bitmaps on a volume";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(test, 16 << 20) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let machine = Machine::at(&site, host, MAIL);
+    image(&["create", "-f", "qcow2", &volume.device, "4M"]);
+    let file = machine.image("vdb", "2M");
+    machine.define(&[Disk::of("vdb", &file)], &block(&volume, "qcow2"));
+    machine.start();
+    replicated(&r, &p);
+    eventually(LONG, "it to be off", || host.try_virsh(&["destroy", MAIL, "--graceful"]));
+    let has_bitmaps = |file: &str| image(&["info", "-U", file]).contains("name: landfall-");
+    assert!(has_bitmaps(&volume.device) && has_bitmaps(path(&file)));
+    let before = fs::read(&volume.device).unwrap();
+    p.first().cli(["vm", "disable", MAIL]);
+    // The marks go last.
+    eventually(LONG, "the marks to go", || {
+        !has_bitmaps(path(&file)) && !host.virsh(&["dumpxml", MAIL]).contains("landfall-")
+    });
+    assert!(fs::read(&volume.device).unwrap() == before, "a volume was written that another host may run");
+}
+
+#[test]
+fn an_encrypted_vm_that_is_restored_while_paused_says_that_it_must_be_resumed() {
+    let Some(site) = site_with("a paused encrypted VM", &["p1", "r1"], Users::Nobody) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let machine = Machine::at(&site, host, MAIL);
+    machine.define(&[], &Encrypted::new(&site.hosts()[..1], &machine.folder, "raw", "vda").disk);
+    machine.start();
+    listed(p.first());
+    p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--decrypted"]);
+    goes_on(r.first());
+    eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
+    eventually(LONG, "the restore", || host.try_virsh(&["start", MAIL]));
+    shows(p.first(), "the remedy", |shown| shown.to_string().contains("virsh resume"));
+    host.virsh(&["resume", MAIL]);
+    goes_on(r.first());
 }
 
 #[test]

@@ -126,9 +126,16 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
 
 /// Takes the image at `path` out of the page cache, so that the next reading shows what is on the disk.
 pub fn uncache(path: &Path) -> Result<(), Refusal> {
-    links::written(path)?.iter().filter(|file| !is_indirect(file)).try_for_each(|path| {
-        let file = File::open(path).and_then(|file| file.sync_all().map(|()| file));
-        let file = file.map_err(|error| fault("sync", path, &error))?;
-        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| fault("read", path, &error.into()))
-    })
+    links::written(path)?.iter().filter(|file| !is_indirect(file)).try_for_each(|file| uncache_file(file))
+}
+
+/// The same for its volumes alone. While any program keeps one open, the cache has what was there before another host wrote.
+pub fn uncache_volumes(path: &Path) -> Result<(), Refusal> {
+    links::written(path)?.iter().filter(|file| is_device(file)).try_for_each(|file| uncache_file(file))
+}
+
+fn uncache_file(path: &Path) -> Result<(), Refusal> {
+    let file = File::open(path).and_then(|file| file.sync_all().map(|()| file));
+    let file = file.map_err(|error| fault("sync", path, &error))?;
+    rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| fault("read", path, &error.into()))
 }

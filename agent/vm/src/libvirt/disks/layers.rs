@@ -10,8 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use landfall_replica::image::qcow2::{CHAIN_MAX, MAGIC};
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
 
 use crate::libvirt::tracking::marks::OURS;
 
@@ -24,8 +22,6 @@ const HEADER_MAX: usize = 8 << 10;
 const DIRECTORY_MAX: u64 = 256 << 10;
 /// The flags of a bitmap that records writes and was saved by the last program that wrote the image.
 const RECORDING: u64 = 0b10;
-/// The byte that QEMU locks while it may write a file (`block/file-posix.c`).
-const WRITE_LOCK: i64 = 101;
 
 /// One file of a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,14 +52,6 @@ pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
         layers.push(layer);
     }
     layers
-}
-
-/// Whether a QEMU may write the image. One whose VM was restored or migrated while paused may not until it is resumed.
-pub(in crate::libvirt) fn has_writer(path: &Path) -> bool {
-    let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
-    let mut lock = libc::flock { l_type, l_whence, l_start: WRITE_LOCK, l_len: 1, l_pid: 0 };
-    let asked = File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());
-    !asked || i32::from(lock.l_type) != libc::F_UNLCK
 }
 
 fn identity(path: &Path) -> String {

@@ -10,22 +10,8 @@ use landfall_replica::image::indirect::{is_encrypted, is_indirect};
 
 use crate::instant::DiskWaits;
 use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
-use crate::processes::{Process, Processes};
+use crate::libvirt::disks::open_files::descriptors;
 use crate::service::{Image, ImageFormat};
-
-/// The open files of the QEMU of `vm`, as links in `/proc`. Blocks.
-fn descriptors(vm: VmId) -> Vec<PathBuf> {
-    let argument = format!("\0-uuid\0{vm}\0");
-    let is_of_vm = |pid: &i32| {
-        let command = || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let name = Process::name(*pid);
-        (name.contains("qemu") || name.contains("kvm")) && String::from_utf8_lossy(&command()).contains(&argument)
-    };
-    let pids: Vec<i32> =
-        Processes::read().unwrap_or_default().iter().map(|process| process.pid).filter(is_of_vm).collect();
-    let open = pids.into_iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
-    open.map(|descriptor| descriptor.path()).collect()
-}
 
 /// Each of `images` that can be read directly. QEMU must have that very file open: after a rename, the path in the VM's
 /// definition leads to other data. Blocks.

@@ -14,6 +14,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{is_indirect, stored_in};
 use landfall_replica::image::qemu::{QEMU_NBD, missing, options};
+use landfall_replica::image::unchanged::uncache_volumes;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
@@ -28,7 +29,7 @@ use crate::libvirt::daemon::guard::Armed;
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::disks::disk_server::Helper;
 use crate::libvirt::disks::image::DiskImage;
-use crate::libvirt::disks::layers::has_writer;
+use crate::libvirt::disks::open_files::may_write;
 use crate::libvirt::disks::shared_storage;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::replicas::is_stopped_for_lock;
@@ -89,6 +90,16 @@ async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
     .await
 }
 
+fn unreadable_until_resumed(vm: VmId, image: &Image) -> Refusal {
+    let target = &image.target;
+    let message = format!(
+        "the VM was restored or migrated while paused, and its encrypted disk '{target}' cannot be read until it runs"
+    );
+    Refusal::new(Class::Failed, Code::VmBusy.word(), message)
+        .field(&format!("disk.{target}"))
+        .remedy(format!("resume it: `virsh resume {vm}`"))
+}
+
 impl Off {
     /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
     /// are only watched, for an agent that reads the files.
@@ -104,6 +115,9 @@ impl Off {
         if seen.domain.run.is_none() {
             refuse_written(found).await?;
         }
+        let layers: Vec<PathBuf> =
+            found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone()).collect();
+        crate::aside::blocking(move || layers.iter().try_for_each(|layer| uncache_volumes(layer))).await?;
         let stamps = Stamps::of(host, vm, run, found).await;
         let unchanged = since.is_some_and(|mark| untouched.since(vm, mark, &stamps));
         let is_unread = unchanged && asked.is_some_and(|asked| asked.skips_unchanged);
@@ -148,6 +162,10 @@ impl Off {
     async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
         let mut plain = options(&found.image.path, found.image.format);
         if is_indirect(&found.image.path) {
+            // A helper could not give way in time: `virsh resume` runs no hook.
+            if self.seen.domain.run.is_some() {
+                return Err(unreadable_until_resumed(self.vm, &found.image));
+            }
             let helper =
                 Helper::start(host, self.seen.description.stored(), found.image.target.as_str(), false).await?;
             let view = helper.view.clone();
@@ -215,7 +233,9 @@ impl Off {
         let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
         let is_still = match self.seen.domain.run {
             None => state.is_ok_and(|state| state.trim() == "shut off"),
-            Some(_) => state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.written_to.clone()).await,
+            Some(_) => {
+                state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.vm, self.written_to.clone()).await
+            }
         };
         is_still && run == Some(self.stamps.run) && self.stamps.hold().await
     }
@@ -268,7 +288,8 @@ impl Off {
 
 /// Whether the VM that was `seen` is read from its images.
 pub(super) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
-    seen.domain.run.is_none() || (seen.state.starts_with("paused") && is_let_go(written_to(found)).await)
+    seen.domain.run.is_none()
+        || (seen.state.starts_with("paused") && is_let_go(seen.domain.id, written_to(found)).await)
 }
 
 /// [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) of a VM that is off.
@@ -285,8 +306,8 @@ fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {
     found.iter().filter(|found| !found.read_only).map(|found| stored_in(&found.image.path).to_owned()).collect()
 }
 
-async fn is_let_go(images: Vec<PathBuf>) -> bool {
-    aside(move || !images.iter().any(|image| has_writer(image))).await.unwrap_or(false)
+async fn is_let_go(vm: VmId, images: Vec<PathBuf>) -> bool {
+    aside(move || !images.iter().any(|image| may_write(vm, image))).await.unwrap_or(false)
 }
 
 /// The disk `below`, read through the empty qcow2 image `front`.

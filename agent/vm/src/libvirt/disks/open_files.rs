@@ -1,0 +1,41 @@
+//! The files that the QEMU of a VM has open, and whether it may write them. Everything here blocks.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use landfall_proto::id::VmId;
+use landfall_replica::image::links::identity;
+use landfall_replica::image::qemu::is_device;
+
+use crate::processes::{Process, Processes};
+use crate::qemu_locks::{USED, WRITES, is_locked};
+
+/// The open files of the QEMU of `vm`, as links in `/proc`.
+pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
+    let argument = format!("\0-uuid\0{vm}\0");
+    let is_of_vm = |pid: &i32| {
+        let command = || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let name = Process::name(*pid);
+        (name.contains("qemu") || name.contains("kvm")) && String::from_utf8_lossy(&command()).contains(&argument)
+    };
+    let pids: Vec<i32> =
+        Processes::read().unwrap_or_default().iter().map(|process| process.pid).filter(is_of_vm).collect();
+    let open = pids.into_iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
+    open.map(|descriptor| descriptor.path()).collect()
+}
+
+/// Whether the QEMU of `vm` may write `image`, or that cannot be ruled out. If the VM was restored or migrated while
+/// paused, QEMU may not until it is resumed.
+pub(in crate::libvirt) fn may_write(vm: VmId, image: &Path) -> bool {
+    let is_free = |path: &Path| File::open(path).is_ok_and(|file| is_locked(&file, USED + WRITES) == Ok(false));
+    if !is_device(image) {
+        return !is_free(image);
+    }
+    // A lock belongs to a device's node, and libvirt gives each QEMU nodes of its own.
+    let device = identity(image);
+    // Its other files are not looked at: one may lie on a mount that hangs.
+    let is_node = |open: &PathBuf| fs::read_link(open).is_ok_and(|name| name.starts_with("/dev"));
+    let nodes: Vec<PathBuf> =
+        descriptors(vm).into_iter().filter(|open| is_node(open) && identity(open) == device).collect();
+    nodes.is_empty() || !nodes.iter().all(|node| is_free(node))
+}
