@@ -1,8 +1,14 @@
 //! Reserves the old images of a VM while the agent writes into them what the VM wrote elsewhere.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::{network_name, stored_in};
+use landfall_replica::image::links::identity;
+use landfall_replica::image::qemu::is_device;
+use landfall_replica::image::unchanged::uncache_volumes;
 
 use super::Replicas;
 use crate::aside::blocking;
@@ -10,6 +16,9 @@ use crate::libvirt::tracking::checkpoints::remove_stored;
 use crate::service::{Image, VmReport};
 use crate::site::{Bars, Reservation, refuse_used};
 use crate::xml::escaped;
+
+/// How far below `/dev` the links to a volume lie: two folders in `disk/by-id`, more for a nested dataset of ZFS.
+const LINK_DEPTH: u8 = 6;
 
 impl Replicas {
     /// As [`VmService::bars`](crate::VmService::bars).
@@ -32,6 +41,7 @@ impl Replicas {
         blocking(move || {
             refuse_used(vm, &images, all.iter())?;
             hook.reserve(vm, &images.iter().flat_map(sources).collect::<Vec<_>>())?;
+            images.iter().try_for_each(|image| uncache_volumes(&image.path))?;
             // Their marks went with the VM's domain, so nobody would remove them later.
             images.iter().filter(|_| are_old).try_for_each(remove_stored)
         })
@@ -39,12 +49,69 @@ impl Replicas {
     }
 }
 
-/// How a definition can name `image`: by its path, as a volume of a pool, or by its name in the network.
+/// How a definition can name `image`: by any of its paths, as a volume of a pool, or by its name in the network.
 fn sources(image: &Image) -> Vec<String> {
     if let Some(name) = network_name(&image.path) {
         return vec![format!(" name='{}'", escaped(name))];
     }
     let path = stored_in(&image.path);
-    let [path, name] = [path.as_os_str(), path.file_name().unwrap_or_default()].map(|text| text.to_string_lossy());
-    vec![format!("='{}'", escaped(&path)), format!(" volume='{}'", escaped(&name))]
+    let mut paths = vec![path.to_owned()];
+    paths.extend(fs::canonicalize(path));
+    if is_device(path) {
+        paths.extend(links_to(path, Path::new("/dev"), LINK_DEPTH));
+    }
+    paths.sort();
+    paths.dedup();
+    let mut sources: Vec<String> =
+        paths.iter().map(|path| format!("='{}'", escaped(&path.to_string_lossy()))).collect();
+    sources.push(format!(" volume='{}'", escaped(&path.file_name().unwrap_or_default().to_string_lossy())));
+    sources
+}
+
+/// The links to `device` in `folder` and `depth` folders below it: LVM and udev give a volume several.
+fn links_to(device: &Path, folder: &Path, depth: u8) -> Vec<PathBuf> {
+    let mut links = Vec::new();
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let path = entry.path();
+        match entry.file_type() {
+            Ok(kind) if kind.is_dir() && depth > 0 => links.extend(links_to(device, &path, depth - 1)),
+            Ok(kind) if kind.is_symlink() && identity(&path) == identity(device) => links.push(path),
+            _ => {}
+        }
+    }
+    links
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+    use crate::service::ImageFormat;
+
+    #[test]
+    fn a_disk_is_barred_under_each_of_its_names() {
+        let folder = tempfile::tempdir().unwrap();
+        let dev = folder.path().canonicalize().unwrap();
+        for folder in ["mapper", "vg", "disk/by-id"] {
+            fs::create_dir_all(dev.join(folder)).unwrap();
+        }
+        let [volume, other] = ["dm-1", "dm-2"].map(|name| dev.join(name));
+        for file in [&volume, &other] {
+            fs::write(file, "").unwrap();
+        }
+        let names = ["disk/by-id/dm-name-vg-db", "mapper/vg-db", "vg/db"].map(|name| dev.join(name));
+        for name in &names {
+            symlink(&volume, name).unwrap();
+        }
+        symlink(&other, dev.join("vg/mail")).unwrap();
+        let mut found = links_to(&names[2], &dev, LINK_DEPTH);
+        found.sort();
+        assert_eq!(found, names);
+
+        let image =
+            Image { target: "vda".parse().unwrap(), path: names[2].clone(), format: ImageFormat::Raw, bytes: 0 };
+        let named = |path: &Path| format!("='{}'", path.display());
+        assert_eq!(sources(&image), [named(&volume), named(&names[2]), " volume='db'".to_owned()]);
+    }
 }
