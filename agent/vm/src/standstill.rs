@@ -79,7 +79,7 @@ impl Standstill {
             return Ok(thawed);
         }
         Err(Refusal::new(Class::Failed, "not_one_instant", "the VM did not stay frozen until its disks were read")
-            .remedy("this is retried automatically; a file system with reflinks (XFS, btrfs) makes the freeze short"))
+            .remedy("this is retried automatically"))
     }
 
     async fn thaw(mut self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
