@@ -58,11 +58,10 @@ impl Failover {
         store: &SharedStore,
         folder: RunFolder,
     ) -> Result<RunFolder, Refusal> {
-        if self.may_run(run, &folder) {
-            return Ok(folder);
-        }
-        let (is_long, folder) = blocking(move || Ok((folder.may_have_long_chains(), folder))).await?;
-        if !is_long {
+        let (this, wanted) = (self.clone(), run.clone());
+        let (is_due, folder) =
+            blocking(move || Ok((folder.may_have_long_chains() && !this.may_run(&wanted, &folder), folder))).await?;
+        if !is_due {
             return Ok(folder);
         }
         let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
@@ -76,7 +75,7 @@ impl Failover {
         .await
     }
 
-    /// Whether the VM of `run` is reported to run, or has been started since this host booted.
+    /// Whether the VM of `run` is reported to run, or has been started since this host booted. Blocks.
     fn may_run(&self, run: &Wanted, folder: &RunFolder) -> bool {
         let boot = self.node.vms.service().ok().map(|service| service.boot_id());
         self.node.vms.vm(run.vm()).is_some_and(|report| report.state == VmState::Running)

@@ -214,9 +214,7 @@ impl ReplicaStore {
             tracing::warn!(vm = %self.manifest.vm, file = entry.file, "an overlay that cannot be opened is created \
             anew");
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
-            let _names = self.shared.renaming();
-            durable::rename(&file, &layout.path(&entry.file))?;
-            durable::sync_folder(layout.folder())?;
+            self.replace_layer(&entry.file, &file)?;
             lost.push(whole);
         }
         Ok(lost)
@@ -294,9 +292,7 @@ impl ReplicaStore {
             return written;
         };
         let file = write_folded(layout, &names[..1], below, Some(patch), &mut |_| Ok(()))?.complete()?;
-        let _names = self.shared.renaming();
-        durable::rename(&file, &path)?;
-        durable::sync_folder(layout.folder())
+        self.replace_layer(&names[0], &file)
     }
 
     /// Looks again at all that was damaged, and takes in what is right now. A head that was in doubt for nothing else

@@ -32,7 +32,7 @@ pub struct ExportReport {
     pub data_bytes: u64,
 }
 
-/// Called with the bytes that were read so far; a refusal ends the reading.
+/// Called with how far the reading is, in bytes; a refusal ends it. Folding counts anew in each disk.
 pub type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<(), Refusal>;
 
 /// A listed point that is not de-listed while this exists. Its methods block, and may be used beside the store.
