@@ -251,30 +251,44 @@ async fn history(seed: u64) -> String {
     history_of(seed, History::anything).await
 }
 
+async fn history_of_disks(seed: u64) -> String {
+    history_of(seed, History::something_about_disks).await
+}
+
+async fn history_of_an_outage(seed: u64) -> String {
+    let away = SiteShape { hosts: if seed % 4 == 3 { 2 } else { 3 }, shares_storage: seed % 4 == 2 };
+    let shapes = [SiteShape { hosts: 1, shares_storage: false }, away];
+    steps_of(History::new(seed, &shapes, vec![[0, 1]]), History::something_in_an_outage).await
+}
+
 #[test]
 fn no_write_is_lost_and_no_vm_runs_twice() {
-    each_seed("sites::no_write_is_lost_and_no_vm_runs_twice", 16, history);
+    each_seed("sites::no_write_is_lost_and_no_vm_runs_twice", 4, history);
 }
 
 #[test]
 fn the_same_holds_in_further_histories() {
-    each_seed("sites::the_same_holds_in_further_histories", 24, |seed| history(seed + 16));
+    each_seed("sites::the_same_holds_in_further_histories", 36, |seed| history(seed + 4));
 }
 
 #[test]
 fn a_vm_goes_back_only_in_its_own_disks_and_lineage() {
-    let history = |seed| history_of(seed, History::something_about_disks);
-    each_seed("sites::a_vm_goes_back_only_in_its_own_disks_and_lineage", 12, history);
+    each_seed("sites::a_vm_goes_back_only_in_its_own_disks_and_lineage", 4, history_of_disks);
+}
+
+#[test]
+fn a_vm_goes_back_so_in_further_histories() {
+    each_seed("sites::a_vm_goes_back_so_in_further_histories", 8, |seed| history_of_disks(seed + 4));
 }
 
 #[test]
 fn a_failed_over_vm_outlives_its_host() {
-    let history = |seed| async move {
-        let away = SiteShape { hosts: if seed % 4 == 3 { 2 } else { 3 }, shares_storage: seed % 4 == 2 };
-        let shapes = [SiteShape { hosts: 1, shares_storage: false }, away];
-        steps_of(History::new(seed, &shapes, vec![[0, 1]]), History::something_in_an_outage).await
-    };
-    each_seed("sites::a_failed_over_vm_outlives_its_host", 12, history);
+    each_seed("sites::a_failed_over_vm_outlives_its_host", 4, history_of_an_outage);
+}
+
+#[test]
+fn a_vm_outlives_its_host_in_further_histories() {
+    each_seed("sites::a_vm_outlives_its_host_in_further_histories", 8, |seed| history_of_an_outage(seed + 4));
 }
 
 #[test]
