@@ -10,7 +10,7 @@ use landfall_kit::{rounds, seed};
 use serde_json::json;
 
 use crate::clustering::{Ceph, Encrypted, has, iscsi};
-use crate::machine::{Machine, path, xml};
+use crate::machine::{Machine, path, uuid, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::restoring::restore;
 use crate::site::{Host, Site, Users};
@@ -69,6 +69,20 @@ impl<'a> Subject<'a> {
 
 fn helpers(host: &Host) -> Vec<String> {
     host.virsh(&["list", "--name"]).lines().filter(|name| name.contains("helper")).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_helper_that_libvirt_starts_too_late_is_ended() {
+    let Some(site) = site_with("a late helper", &["p1", "r1"], Users::Nobody) else { return };
+    let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
+    // Once a VM is listed, the VM service has ended what it found at its start.
+    let machine = Machine::running(&site, host, MAIL, &["vda"]);
+    listed(p.first());
+    let name = "landfall-helper-1";
+    let late = xml(name, &[], "").replace(&uuid(name), "1a9dfa11-0001-4000-8000-000000000001");
+    host.virsh(&["create", path(&machine.file("late.xml", &late)), "--paused"]);
+    eventually(LONG, "no helper", || helpers(host).is_empty());
+    assert_eq!(host.virsh(&["list", "--name"]), MAIL);
 }
 
 #[derive(Clone, Copy, Debug)]

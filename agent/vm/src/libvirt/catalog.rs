@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::daemon::guard::Armed;
 use super::daemon::shells::kill_group;
 use super::daemon::virsh::ASK;
+use super::disks::disk_server::end_abandoned;
 use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
 use super::host::Host;
@@ -105,10 +106,12 @@ impl Catalog {
             return Err(failure.into());
         }
         let ids = |list: Option<&String>| -> BTreeSet<VmId> {
-            let listed = list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok());
-            listed.filter(|vm| *vm != hook::PROOF && !hook::is_helper(*vm)).collect()
+            list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok()).collect()
         };
-        let (all, running) = (ids(lists.first()), ids(lists.get(1)));
+        let running = ids(lists.get(1));
+        end_abandoned(host, &running);
+        let mut all = ids(lists.first());
+        all.retain(|vm| *vm != hook::PROOF && !hook::is_helper(*vm));
         let invalid = std::mem::take(&mut *self.invalid.lock());
         let before = self.vms.lock().clone();
         let is_due = self.polls.borrow().is_multiple_of(REREAD_EVERY);

@@ -30,7 +30,7 @@ pub(super) mod run_files;
 mod snapshots;
 #[cfg(test)]
 mod test_node;
-mod trial;
+pub(super) mod trial;
 
 use std::collections::BTreeMap;
 use std::fs;

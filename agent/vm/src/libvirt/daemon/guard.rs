@@ -160,6 +160,11 @@ impl Guard {
         virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
     }
 
+    /// Whether `open` was begun and has not ended.
+    pub(in crate::libvirt) fn is_armed(&self, open: &Armed) -> bool {
+        self.state.lock().all.contains(open)
+    }
+
     /// `open` has ended.
     pub(in crate::libvirt) fn disarm(&self, open: &Armed) {
         let State { process, all } = &mut *self.state.lock();

@@ -2,7 +2,7 @@
 //!
 //! One that only reads gives way to a start of the VM: the hook writes into its mark, and waits until that is gone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ use crate::libvirt::host::Host;
 use crate::libvirt::machine::Description;
 use crate::libvirt::reading::sockets::socket;
 use crate::libvirt::replicas::definition::tree::Element;
-use crate::libvirt::replicas::hook::{OPENS, STARTS, helper_id, reader_mark, write};
+use crate::libvirt::replicas::hook::{OPENS, STARTS, helper_id, is_helper, reader_mark, write};
+use crate::libvirt::replicas::trial;
 use crate::retired::REPLICAS;
 use crate::site::Opening;
 
@@ -130,9 +131,24 @@ async fn live(host: Arc<Host>, id: VmId, mark: Option<PathBuf>, stopped: oneshot
         _ = stopped => {}
         () = in_the_way => {}
     }
+    end(host, id).await;
+    mark.into_iter().for_each(|mark| drop(fs::remove_file(mark)));
+}
+
+async fn end(host: Arc<Host>, id: VmId) {
     guard::end(&host.virsh, &Armed::Helper(id)).await;
     host.guard.disarm(&Armed::Helper(id));
-    mark.into_iter().for_each(|mark| drop(fs::remove_file(mark)));
+}
+
+/// Ends the helpers among the `running` domains that nobody waits for. A slow libvirt starts one after Landfall has given
+/// up, and its lock would keep its VM from starting.
+pub(in crate::libvirt) fn end_abandoned(host: &Arc<Host>, running: &BTreeSet<VmId>) {
+    for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::id()) {
+        let helper = Armed::Helper(id);
+        if !host.guard.is_armed(&helper) && host.guard.arm(&helper).is_ok() {
+            tokio::spawn(end(host.clone(), id));
+        }
+    }
 }
 
 async fn serve(host: &Host, id: VmId, number: u64, target: &str, writes: bool) -> Result<(View, u64), Refusal> {

@@ -28,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 const DISK_BYTES: u64 = 1 << 20;
 
 /// Its UUID is that of a helper, which nothing takes for a VM.
-pub(super) fn id() -> VmId {
+pub(in crate::libvirt) fn id() -> VmId {
     helper_id(u64::MAX)
 }
 
