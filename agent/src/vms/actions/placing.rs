@@ -10,15 +10,20 @@ use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
 use landfall_proto::model::VmSpec;
+use tokio::time::Instant;
 
 use crate::vms::parts::Parts;
 use landfall_api::shapes::vm::{PassedOver, VmEnable};
+use landfall_api::shapes::wait::WaitSeconds;
 
 /// How long the replica's cluster may take.
 const PLACE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long it may take to say what has become of a request that it has not answered.
 const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// How long a caller who waits for the first point waits at most for a site that is slow to confirm the replica.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(100);
 
 /// The first level that can describe images.
 const SAYS_IMAGES: Level = Level(2);
@@ -46,19 +51,29 @@ pub(crate) async fn place(
     vm: &VmSpec,
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
-    let silent = match ask(parts, request, vm, images).await {
-        Err(silent) if silent.code == "broker_unreachable" => silent,
-        answer => return answer,
-    };
-    // The broker answers only once the VM service has registered the replica.
-    let state = parts.node.state();
-    let Some(peer) = state.peers.get(&request.to) else { return Err(silent) };
-    let broker = BrokerClient::new(parts.node.calls.clone(), request.to.clone(), peer.list.dialled().collect());
-    let Ok(at) = broker.locate_newest(vm.id, LOCATE_DEADLINE).await else { return Err(silent) };
-    let message =
-        format!("{} answers, but the VM service of {} has not registered the replica in time", request.to, at.node);
-    Err(Refusal { message, ..silent }
-        .remedy("`landfall node list` there shows the state of that service; then try again"))
+    let patience = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
+    let gives_up_at = Instant::now() + patience;
+    loop {
+        let silent = match ask(parts, request, vm, images).await {
+            Err(silent) if silent.code == "broker_unreachable" => silent,
+            answer => return answer,
+        };
+        // The broker answers only once the VM service has registered the replica, which takes long on an overloaded host.
+        let Some(at) = located(parts, request, vm).await else { return Err(silent) };
+        if Instant::now() >= gives_up_at {
+            let (to, host) = (&request.to, at.node);
+            let message = format!("{to} answers, but the VM service of {host} has not registered the replica in time");
+            return Err(Refusal { message, ..silent }
+                .remedy("`landfall node list` there shows the state of that service; then try again"));
+        }
+    }
+}
+
+/// Where the other site has placed the replica of `vm`, if it says so.
+async fn located(parts: &Parts, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
+    let agents = parts.node.state().peers.get(&request.to)?.list.dialled().collect();
+    let broker = BrokerClient::new(parts.node.calls.clone(), request.to.clone(), agents);
+    broker.locate_newest(vm.id, LOCATE_DEADLINE).await.ok()
 }
 
 async fn ask(parts: &Parts, request: &VmEnable, vm: &VmSpec, images: &[LocalImage]) -> Result<Location, Refusal> {

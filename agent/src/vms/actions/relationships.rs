@@ -92,11 +92,12 @@ pub async fn enable(parts: &Parts, vm: &VmSelector, request: VmEnable) -> Result
     check_frequency(node, &request.to, request.frequency_seconds)?;
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
+    let asked_at = Instant::now();
     let placed = begin(parts, &host, &local, &request).await?;
     // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
     drop(timeout(CLAIM_WAIT, begun(parts, id)).await);
     if let Some(wait) = request.wait_seconds {
-        first_point(parts, id, wait).await?;
+        first_point(parts, id, asked_at, wait).await?;
     }
     let mut detail = show(parts, &VmSelector::from(id)).await?;
     detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
@@ -208,8 +209,8 @@ async fn begun(parts: &Parts, vm: VmId) {
     }
 }
 
-async fn first_point(parts: &Parts, vm: VmId, wait: WaitSeconds) -> Result<(), Refusal> {
-    let deadline = Instant::now() + wait.duration();
+async fn first_point(parts: &Parts, vm: VmId, asked_at: Instant, wait: WaitSeconds) -> Result<(), Refusal> {
+    let deadline = asked_at + wait.duration();
     loop {
         let state = parts.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
