@@ -101,9 +101,11 @@ impl Helper {
             Err(why) => {
                 let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
                 let code = if why.code == "vm_busy" { "vm_busy" } else { "image_unusable" };
-                Err(Refusal::new(Class::Failed, code, message)
-                    .field(&format!("disk.{target}"))
-                    .remedy("check that its storage answers, and that `virsh secret-list` has its secret on this host"))
+                let remedy = match why.code.as_str() {
+                    "libvirt_silent" => "check that its storage answers, and that this host is not overloaded",
+                    _ => "check that its storage answers, and that `virsh secret-list` has its secret on this host",
+                };
+                Err(Refusal::new(Class::Failed, code, message).field(&format!("disk.{target}")).remedy(remedy))
             }
         }
     }
