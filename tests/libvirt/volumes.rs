@@ -1,23 +1,39 @@
 //! Raw files and block devices.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use landfall_kit::process::{Cluster, eventually, pair};
 use landfall_kit::volume::Volume;
 
 use crate::clustering::Encrypted;
-use crate::machine::{Disk, Machine, image, path};
+use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::site::Users;
 use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP};
 use crate::stage::{allow_return, cluster, clusters, goes_on, listed, node, reading, replicated, shows};
+use crate::trap::Trap;
+use crate::whole_site::sites;
 use crate::{site, site_with};
 
 /// `volume` as the disk vda.
 fn block(volume: &Volume, format: &str) -> String {
-    let (driver, source) =
-        (format!("<driver name='qemu' type='{format}'/>"), format!("<source dev='{}'/>", volume.device));
-    format!("<disk type='block'>{driver}{source}<target dev='vda' bus='virtio'/></disk>")
+    device(&volume.device, format, "vda")
+}
+
+fn device(path: &str, format: &str, target: &str) -> String {
+    let driver = format!("<driver name='qemu' type='{format}'/>");
+    format!("<disk type='block'>{driver}<source dev='{path}'/><target dev='{target}' bus='virtio'/></disk>")
+}
+
+/// A qcow2 image that has its data on `volume`, made as the refusal of an untracked volume advises.
+fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
+    let front = machine.folder.join("front.qcow2");
+    let options = format!("data_file={}.none,data_file_raw=on", front.display());
+    image(&["create", "-f", "qcow2", "-o", &options, path(&front), "4M"]);
+    image(&["amend", "-f", "qcow2", "-o", &format!("data_file={}", volume.device), path(&front)]);
+    front
 }
 
 #[test]
@@ -27,13 +43,8 @@ fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
     let Some((plain, wrapped)) = Volume::new(test, 4 << 20).zip(Volume::new(test, 4 << 20)) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = (Machine::at(&site, host, MAIL), Oracle::default());
-    // As the refusal of an untracked volume advises.
-    let front = machine.folder.join("front.qcow2");
-    let options = format!("data_file={}.none,data_file_raw=on", front.display());
-    image(&["create", "-f", "qcow2", "-o", &options, path(&front), "4M"]);
-    image(&["amend", "-f", "qcow2", "-o", &format!("data_file={}", wrapped.device), path(&front)]);
     let block = format!("<disk type='block'><source dev='{}'/><target dev='vdb' bus='virtio'/></disk>", plain.device);
-    machine.define(&[Disk::of("vda", &front)], &block);
+    machine.define(&[Disk::of("vda", &front_of(&wrapped, &machine))], &block);
     machine.start();
     ["vda", "vdb"].into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
     replicated(&r, &p);
@@ -49,6 +60,54 @@ fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
     goes_on(p.first());
     oracle.write(&Machine::at(&site, &site.hosts()[1], MAIL), "vda");
     oracle.arrives(&p, "the reversal");
+}
+
+#[test]
+fn a_failback_writes_the_volumes_that_two_hosts_share_while_no_other_vm_can_have_them() {
+    const LINK: &str = "/var/lib/libvirt/volume";
+    let test = "shared volumes come home";
+    let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
+    let Some((plain, wrapped)) = Volume::new(test, 4 << 20).zip(Volume::new(test, 4 << 20)) else { return };
+    let [home, other, away] = site.hosts() else { panic!("three hosts") };
+    home.run("ln", &["-s", &plain.device, LINK]);
+    // No driver has this number, so p2 cannot open the volume, as if it were the secondary of DRBD.
+    other.run("mknod", &[LINK, "b", "60", "0"]);
+    let (r, p) = sites(&site, "interval_ms = 1000\npoint_interval_ms = 0");
+    let (machine, r1, p1) = (Machine::at(&site, home, MAIL), r.first(), p.first());
+    let (front, beside) = (front_of(&wrapped, &machine), machine.image("vdb", "2M"));
+    machine.define(&[Disk::of("vda", &front), Disk::of("vdb", &beside)], &device(LINK, "raw", "vdc"));
+    let own_disks = home.virsh(&["domblklist", MAIL]);
+    replicated(&r, &p);
+    machine.start();
+    goes_on(r1);
+    eventually(LONG, "it to be off", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
+    eventually(LONG, "the failover", || p1.try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
+
+    // The old copy has a write that was never sent, and that p1's cache lacks.
+    fs::read(&plain.device).unwrap();
+    plain.storage.as_file().write_all_at(&[0x11; 4096], 0).unwrap();
+    eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
+    let there = Machine::at(&site, away, MAIL);
+    ["vda", "vdc"].into_iter().for_each(|disk| there.write(disk, 0x22, "1M 1M"));
+    eventually(LONG, "a way home", || r1.try_cli(["site", "failback", "--dry-run"]));
+
+    let intruder = machine.file("intruder.xml", &xml("intruder", &[], &block(&wrapped, "raw")));
+    let trap = Trap::set(away, "shutdown");
+    let done = std::thread::scope(|scope| {
+        let run = scope.spawn(|| r1.call_within(2 * LONG, ["site", "failback", "--yes"]));
+        let trap = trap.sprung();
+        for host in [home, other] {
+            host.refuses(&["create", path(&intruder), "--paused"], "half written");
+        }
+        eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
+        drop(trap);
+        run.join().unwrap()
+    });
+    assert_eq!(done.code, Some(0), "{done}");
+    assert_eq!(home.virsh(&["domblklist", MAIL]), own_disks, "{done}");
+    for volume in [&plain, &wrapped] {
+        assert_eq!(fs::read(volume.storage.path()).unwrap()[1 << 20], 0x22);
+    }
 }
 
 /// libvirt does so by default. The other tests turn it off, because not every machine allows it.

@@ -17,6 +17,7 @@ use super::durable::{fault, folder_of};
 use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;
+use super::{Image, ImageFormat};
 
 /// The header extension that names the file with an image's data.
 const DATA_FILE: u64 = 0x4441_5441;
@@ -90,6 +91,20 @@ pub fn written(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     }
     let data = header(path)?.and_then(|header| data_file(path, &header));
     Ok([path.to_owned()].into_iter().chain(data).collect())
+}
+
+/// `images`, each followed by its data file as a raw image if it has one: a VM can have that as its disk too.
+pub fn with_data_files(images: &[Image]) -> Result<Vec<Image>, Refusal> {
+    let mut all = Vec::new();
+    for image in images {
+        all.push(image.clone());
+        // The first bytes of a raw disk are its guest's.
+        if image.format == ImageFormat::Qcow2 {
+            let data = written(stored_in(&image.path))?.split_off(1);
+            all.extend(data.into_iter().map(|path| Image { path, format: ImageFormat::Raw, ..image.clone() }));
+        }
+    }
+    Ok(all)
 }
 
 /// Whether the image at `path` has its data on a volume, which other hosts may reach and no lock guards.

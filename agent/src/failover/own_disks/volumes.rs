@@ -95,6 +95,8 @@ impl Failover {
             path: image.path.to_string_lossy().into_owned(),
             raw: true,
         };
+        let images = volumes.to_vec();
+        let volumes = blocking(move || links::with_data_files(&images)).await?;
         let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(named).collect());
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }

@@ -33,6 +33,7 @@ use landfall_api::events::Happening;
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::local::Local;
 use landfall_replica::image::indirect::{is_indirect, stored_in};
+use landfall_replica::image::unchanged::uncache_volumes;
 use landfall_replica::image::{FileStamp, Readable, Source};
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
@@ -136,6 +137,9 @@ impl Failover {
         let clock = Arc::clone(&self.node.outside.clock);
         let sent_from = self.senders.folder(replica.vm.id);
         let mut own = self.own_images(replica.vm.id, &images);
+        let is_read = |image: &&Image| disks.iter().any(|disk| disk.target == image.target);
+        let paths: Vec<_> = images.iter().filter(is_read).map(|image| image.path.clone()).collect();
+        blocking(move || paths.iter().try_for_each(|path| uncache_volumes(path))).await?;
         let mut exports = BTreeMap::new();
         for image in images.iter().filter(|image| is_indirect(&image.path)) {
             exports.insert(image.target.clone(), self.open_image(replica.vm.id, image, None).await?);

@@ -91,7 +91,14 @@ pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     let mut uses = uses?;
     let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
     let beside = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
-    for (other, needed) in beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().chain(shown) {
+    let mut beside: Vec<_> = beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect();
+    for (other, needed) in &mut beside {
+        // One of `images` is written together with its data file, and so is no other user of that.
+        if images.iter().any(|image| links::identity(&image.path) == links::identity(other)) {
+            *needed = links::bases(other)?;
+        }
+    }
+    for (other, needed) in beside.into_iter().chain(shown) {
         let by = User::Image(other);
         uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &by) }));
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::{network_name, stored_in};
-use landfall_replica::image::links::identity;
+use landfall_replica::image::links::{identity, with_data_files};
 use landfall_replica::image::qemu::is_device;
 use landfall_replica::image::unchanged::uncache_volumes;
 
@@ -40,8 +40,9 @@ impl Replicas {
         }
         blocking(move || {
             refuse_used(vm, &images, all.iter())?;
-            hook.reserve(vm, &images.iter().flat_map(sources).collect::<Vec<_>>())?;
-            images.iter().try_for_each(|image| uncache_volumes(&image.path))?;
+            hook.reserve(vm, &with_data_files(&images)?.iter().flat_map(sources).collect::<Vec<_>>())?;
+            // Only the host that writes a volume is sure to be able to open it: a secondary of DRBD cannot.
+            images.iter().filter(|_| !terms.for_other_node).try_for_each(|image| uncache_volumes(&image.path))?;
             // Their marks went with the VM's domain, so nobody would remove them later.
             images.iter().filter(|_| are_old).try_for_each(remove_stored)
         })
