@@ -152,12 +152,12 @@ fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays()
                 match step {
                     Step::Kill(victim) => victim.kill(trap, p1, host),
                     _ => {
-                        // So that the instant stays open. The qcow2 image's lock would refuse the start.
+                        // So that the instant stays open.
                         p1.stop_agent();
                         drop(trap);
                         eventually(LONG, "a helper for each disk", || helpers(host).len() == DISKS.len());
                         vm.machine.start();
-                        assert_eq!(helpers(host), [""; 0]);
+                        vm.write();
                         p1.continue_agent();
                     }
                 }

@@ -18,7 +18,7 @@ is_step() {
   case "$1" in *--autodestroy*) return 1 ;; esac
   word=
   { read -r word <"$here/set"; } 2>/dev/null
-  case "$1" in *[\ \"]"${word:-no step}"[\ \"]*) ;; *) return 1 ;; esac
+  case "$1" in *[\ \"]"${word:-no step}"[\ \"\\]*) ;; *) return 1 ;; esac
 }
 hold() {
   mv "$here/set" "$here/sprung" 2>/dev/null

@@ -10,7 +10,7 @@ use landfall_kit::volume::Volume;
 use crate::clustering::Encrypted;
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::{MIB, Oracle};
-use crate::site::Users;
+use crate::site::{Host, Site, Users};
 use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP};
 use crate::stage::{allow_return, cluster, clusters, goes_on, listed, node, reading, replicated, shows};
 use crate::trap::Trap;
@@ -185,20 +185,56 @@ fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_e
 }
 
 #[test]
-fn an_encrypted_vm_that_is_restored_while_paused_says_that_it_must_be_resumed() {
+fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed() {
     let Some(site) = site_with("a paused encrypted VM", &["p1", "r1"], Users::Nobody) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let machine = Machine::at(&site, host, MAIL);
-    machine.define(&[], &Encrypted::new(&site.hosts()[..1], &machine.folder, "raw", "vda").disk);
+    let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
+    p.first().stop_agent();
+    oracle.write(&machine, "vda");
+    eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
+    host.virsh(&["start", MAIL]);
+    p.first().continue_agent();
+    oracle.arrives(&r, "the restore");
+    host.virsh(&["resume", MAIL]);
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "the VM is resumed");
+}
+
+#[test]
+fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it() {
+    let Some(site) = site_with("a start beside a helper", &["p1", "p2", "r1"], Users::Nobody) else { return };
+    let [home, other, _] = site.hosts() else { panic!("three hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\npoint_interval_ms = 0");
+    let (machine, mut oracle) = encrypted(&site, &site.hosts()[..2], &r, &p);
+    let definition = machine.file("moved.xml", &home.virsh(&["dumpxml", "--inactive", MAIL]));
+    for step in ["create", "block-export-add"] {
+        let trap = Trap::set(home, step);
+        oracle.write(&machine, "vda");
+        eventually(LONG, "it to be off", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
+        let trap = trap.sprung();
+        other.virsh(&["create", path(&definition), "--paused"]);
+        ["vda", "vdb"].into_iter().for_each(|disk| oracle.write(&Machine::at(&site, other, MAIL), disk));
+        drop(trap);
+        oracle.arrives(&r, step);
+        eventually(LONG, "it to be off", || other.try_virsh(&["destroy", MAIL, "--graceful"]));
+        machine.start();
+        oracle.write(&machine, "vdb");
+        oracle.arrives(&r, "the return");
+    }
+}
+
+/// A protected VM on the first of `hosts`, with a chain of two encrypted qcow2 images, and an encrypted raw image.
+fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (Machine<'a>, Oracle) {
+    let (machine, mut oracle) = (Machine::at(site, &hosts[0], MAIL), Oracle::default());
+    let [top, base, raw] = [("qcow2", "vda"), ("qcow2", "base"), ("raw", "vdb")]
+        .map(|(format, name)| Encrypted::new(hosts, &machine.folder, format, name));
+    ["vda", "vdb"].into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
+    machine.define(&[], &(top.over(&base) + &raw.disk));
     machine.start();
     listed(p.first());
     p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--decrypted"]);
     goes_on(r.first());
-    eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
-    eventually(LONG, "the restore", || host.try_virsh(&["start", MAIL]));
-    shows(p.first(), "the remedy", |shown| shown.to_string().contains("virsh resume"));
-    host.virsh(&["resume", MAIL]);
-    goes_on(r.first());
+    (machine, oracle)
 }
 
 #[test]

@@ -139,6 +139,13 @@ impl Encrypted {
         made
     }
 
+    /// This qcow2 image as a disk whose backing file is the qcow2 image `below`.
+    pub fn over(&self, below: &Self) -> String {
+        let source = &below.disk[below.disk.find("<source").unwrap()..below.disk.find("</source>").unwrap()];
+        let backing = format!("<format type='qcow2'/>{source}</source><backingStore/>");
+        self.disk.replace("</source>", &format!("</source><backingStore type='file'>{backing}</backingStore>"))
+    }
+
     /// Runs a command of `qemu-io` on what it holds.
     #[track_caller]
     pub fn io(&self, command: &str) {

@@ -15,10 +15,8 @@ use super::daemon::virsh::Failure;
 use super::guests::freezing;
 use super::health;
 use super::pacemaker::stops_storage;
-use super::replicas::hook::forget_readers;
 use super::service::Inner;
 use crate::instant::Note;
-use crate::retired::REPLICAS;
 use crate::vm_path::location;
 
 /// How often it is checked whether this host can do what the service needs, where it could.
@@ -46,7 +44,6 @@ impl Inner {
     async fn end_leftovers(&self) -> Result<(), Failure> {
         let used = end_leftover(&self.host.virsh).await?;
         self.host.scratch.sweep(&used);
-        forget_readers(&self.host.private.join(REPLICAS));
         Ok(())
     }
 

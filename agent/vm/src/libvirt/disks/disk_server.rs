@@ -1,25 +1,21 @@
 //! A paused domain with one disk of a VM that is off, whose QEMU serves that disk. So no secret leaves libvirt.
 //!
-//! One that only reads gives way to a start of the VM: the hook writes into its mark, and waits until that is gone.
+//! A helper that only reads locks nothing, so that the VM can be started on any host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::network_name;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
 use super::image;
-use crate::aside::blocking;
 use crate::instant::View;
 use crate::libvirt::daemon::guard::{self, Armed};
 use crate::libvirt::daemon::monitor;
@@ -29,13 +25,27 @@ use crate::libvirt::host::Host;
 use crate::libvirt::machine::Description;
 use crate::libvirt::reading::sockets::socket;
 use crate::libvirt::replicas::definition::tree::Element;
-use crate::libvirt::replicas::hook::{OPENS, STARTS, helper_id, is_helper, reader_mark, write};
+use crate::libvirt::replicas::hook::{helper_id, is_helper};
 use crate::libvirt::replicas::trial;
-use crate::retired::REPLICAS;
 use crate::site::Opening;
 
-/// How often a helper that reads looks whether its VM is about to start.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The name of the node that QEMU opens without a lock.
+const UNLOCKED: &str = "unlocked";
+
+/// How a helper has its disk.
+#[derive(Clone, Copy, Debug)]
+struct Access {
+    writes: bool,
+    is_remote: bool,
+}
+
+impl Access {
+    /// QEMU locks a file or a device against writers even if it only reads, and libvirt cannot ask it not to. So libvirt's
+    /// nodes stay inactive, which lock nothing, and the disk is opened once more with the secrets that libvirt has passed.
+    fn needs_own_nodes(self) -> bool {
+        !self.writes && !self.is_remote
+    }
+}
 
 /// A helper. Dropping it ends it soon.
 #[derive(Debug)]
@@ -59,40 +69,21 @@ impl Helper {
         let missing = || Refusal::not_found("disk", target);
         let path = image::path(vm.disks.iter().find(|disk| disk.target == target).ok_or_else(missing)?)?;
         let id = helper_id(number);
-        let is_remote = network_name(&path).is_some();
-        let mut helper =
-            described(&Element::domain(definition)?, target, (id, number), writes, is_remote).ok_or_else(missing)?;
+        let access = Access { writes, is_remote: network_name(&path).is_some() };
+        let mut helper = described(&Element::domain(definition)?, target, number, access).ok_or_else(missing)?;
         // SELinux denies a VM of root its own folder. The helper runs no guest, so it needs no more walls than `qemu-nbd`.
         if host.virsh.run(ASK, &["capabilities"]).await?.contains("<model>selinux</model>") {
             helper.children.push(Element::new("seclabel").with("type", "none").with("model", "selinux"));
         }
         let file = host.xml_file(helper.to_string()).await?;
-        let mark = (!writes).then(|| reader_mark(&host.private.join(REPLICAS), vm.id, number));
         host.guard.arm(&Armed::Helper(id))?;
         let (stop, stopped) = oneshot::channel();
         let begun = async {
-            if let Some(mark) = mark.clone() {
-                blocking(move || write(&mark, "", 0o644)).await?;
-                // After the mark: a start that begins later finds it.
-                if host.virsh.run(ASK, &["domid", &vm.id.to_string()]).await?.trim() != "-" {
-                    return Err(busy());
-                }
-            }
-            let created = host.guard.awaited(&host.virsh).run(CHANGE, &["create", &file.path(), "--paused"]).await;
-            let signed = mark.as_ref().map(|mark| fs::read_to_string(mark).unwrap_or_else(|_| STARTS.to_owned()));
-            match (created, signed) {
-                (Err(failure), _) if !failure.said.contains("its VM is being started") => return Err(failure.into()),
-                (_, Some(signed)) if signed.contains(STARTS) => return Err(busy()),
-                // The lock of a file would keep its VM from starting.
-                (_, Some(signed)) if !is_remote && !signed.contains(OPENS) => {
-                    return Err(Refusal::new(Class::Failed, "libvirt", "libvirt does not use Landfall's hook yet"));
-                }
-                _ => {}
-            }
-            serve(host, id, number, target, writes).await
+            host.guard.awaited(&host.virsh).run(CHANGE, &["create", &file.path(), "--paused"]).await?;
+            serve(host, number, target, access).await
         };
         let begun = begun.await;
-        let life = tokio::spawn(live(host.clone(), id, mark, stopped));
+        let life = tokio::spawn(live(host.clone(), id, stopped));
         match begun {
             Ok((view, bytes)) => {
                 host.sizes.record(&path, bytes);
@@ -100,12 +91,13 @@ impl Helper {
             }
             Err(why) => {
                 let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
-                let code = if why.code == "vm_busy" { "vm_busy" } else { "image_unusable" };
                 let remedy = match why.code.as_str() {
                     "libvirt_silent" => "check that its storage answers, and that this host is not overloaded",
                     _ => "check that its storage answers, and that `virsh secret-list` has its secret on this host",
                 };
-                Err(Refusal::new(Class::Failed, code, message).field(&format!("disk.{target}")).remedy(remedy))
+                Err(Refusal::new(Class::Failed, "image_unusable", message)
+                    .field(&format!("disk.{target}"))
+                    .remedy(remedy))
             }
         }
     }
@@ -117,24 +109,10 @@ impl Helper {
     }
 }
 
-fn busy() -> Refusal {
-    Refusal::new(Class::Failed, "vm_busy", "its VM has just been started")
-}
-
-/// Waits until the helper `id` is not wanted or is in the way, and ends it.
-async fn live(host: Arc<Host>, id: VmId, mark: Option<PathBuf>, stopped: oneshot::Receiver<()>) {
-    let in_the_way = async {
-        let Some(mark) = &mark else { return std::future::pending().await };
-        while fs::read_to_string(mark).is_ok_and(|signed| !signed.contains(STARTS)) {
-            sleep(CHECK_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        _ = stopped => {}
-        () = in_the_way => {}
-    }
+/// Waits until the helper `id` is not wanted, and ends it.
+async fn live(host: Arc<Host>, id: VmId, stopped: oneshot::Receiver<()>) {
+    _ = stopped.await;
     end(host, id).await;
-    mark.into_iter().for_each(|mark| drop(fs::remove_file(mark)));
 }
 
 async fn end(host: Arc<Host>, id: VmId) {
@@ -143,7 +121,7 @@ async fn end(host: Arc<Host>, id: VmId) {
 }
 
 /// Ends the helpers among the `running` domains that nobody waits for. A slow libvirt starts one after Landfall has given
-/// up, and its lock would keep its VM from starting.
+/// up, and the lock of one that writes would keep its VM from starting.
 pub(in crate::libvirt) fn end_abandoned(host: &Arc<Host>, running: &BTreeSet<VmId>) {
     for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::id()) {
         let helper = Armed::Helper(id);
@@ -153,27 +131,50 @@ pub(in crate::libvirt) fn end_abandoned(host: &Arc<Host>, running: &BTreeSet<VmI
     }
 }
 
-async fn serve(host: &Host, id: VmId, number: u64, target: &str, writes: bool) -> Result<(View, u64), Refusal> {
+async fn serve(host: &Host, number: u64, target: &str, access: Access) -> Result<(View, u64), Refusal> {
+    let id = helper_id(number);
     let running = Domain::parse(&host.virsh.run(ASK, &["dumpxml", &id.to_string()]).await?)?;
     let (_, path) = socket(host, &running, number)?;
     let blocks = monitor::run(&host.virsh, id, "query-block", json!({})).await?;
     let disk = &blocks[0]["inserted"];
+    let mut node = disk["node-name"].as_str().unwrap_or_default();
+    if access.needs_own_nodes() {
+        let options = unlocked(disk["file"].as_str().unwrap_or_default()).ok_or_else(|| {
+            Refusal::new(Class::Failed, "image_unusable", "its chain of backing files is too long for QEMU to name")
+        })?;
+        monitor::run(&host.virsh, id, "blockdev-add", options).await?;
+        node = UNLOCKED;
+    }
     let address = json!({ "addr": { "type": "unix", "data": { "path": path } } });
     monitor::run(&host.virsh, id, "nbd-server-start", address).await?;
-    let export =
-        json!({ "type": "nbd", "id": "disk", "name": target, "node-name": disk["node-name"], "writable": writes });
+    let export = json!({ "type": "nbd", "id": "disk", "name": target, "node-name": node, "writable": access.writes });
     monitor::run(&host.virsh, id, "block-export-add", export).await?;
     let bytes = disk["image"]["virtual-size"].as_u64().unwrap_or_default();
     Ok((View::new(target.parse()?, path, target.to_owned()), bytes))
 }
 
-/// The helper for the disk `target` of `vm`.
-fn described(vm: &Element, target: &str, (id, number): (VmId, u64), writes: bool, is_remote: bool) -> Option<Element> {
+/// The options that open an encrypted disk without a lock. `name` is QEMU's name for the disk, which it cuts at 4 KiB.
+fn unlocked(name: &str) -> Option<Value> {
+    let mut options: Value = serde_json::from_str(name.strip_prefix("json:")?).ok()?;
+    let mut layer = Some(&mut options);
+    while let Some(Value::Object(fields)) = layer {
+        if let Some(secret) = fields.remove("encrypt.key-secret") {
+            fields.insert("encrypt".to_owned(), json!({ "format": "luks", "key-secret": secret }));
+        }
+        layer = fields.get_mut("backing");
+    }
+    let own = [("node-name", json!(UNLOCKED)), ("read-only", json!(true)), ("force-share", json!(true))];
+    options.as_object_mut()?.extend(own.map(|(key, value)| (key.to_owned(), value)));
+    Some(options)
+}
+
+/// The helper `number` for the disk `target` of `vm`.
+fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<Element> {
     let own = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
     let format = own.of_child("driver", "type").unwrap_or("raw");
     let mut driver = Element::new("driver").with("name", "qemu").with("type", format);
     own.of_child("driver", "discard").into_iter().for_each(|discard| driver.set("discard", discard));
-    if is_remote {
+    if access.is_remote {
         // What is read back must come from the storage.
         driver.set("cache", "none");
     }
@@ -181,7 +182,7 @@ fn described(vm: &Element, target: &str, (id, number): (VmId, u64), writes: bool
     let is_place = |part: &&Element| ["source", "backingStore", "auth", "encryption"].contains(&part.name.as_str());
     disk.children.extend(own.children.iter().filter(is_place).cloned());
     disk.children.push(Element::new("target").with("dev", "vda").with("bus", "virtio"));
-    disk.children.extend((!writes).then(|| Element::new("readonly")));
+    disk.children.extend((!access.writes).then(|| Element::new("readonly")));
     let devices = Element::new("devices")
         .with_child(disk)
         .with_child(Element::new("controller").with("type", "usb").with("model", "none"))
@@ -189,13 +190,17 @@ fn described(vm: &Element, target: &str, (id, number): (VmId, u64), writes: bool
     // As root, which reads all other images too: libvirt would not give a file that is only read back to its owner.
     let root = Element::new("seclabel").with("type", "static").with("model", "dac").with("relabel", "no");
     // Otherwise the disk's device, which never runs, allows the server no write.
-    let sharing = ["-global", "virtio-blk-device.share-rw=on"].map(|word| Element::new("arg").with("value", word));
+    let mut arguments = vec!["-global", "virtio-blk-device.share-rw=on"];
+    if access.needs_own_nodes() {
+        // A QEMU that waits for a migration leaves its nodes inactive.
+        arguments.extend(["-incoming", "defer"]);
+    }
     let mut words = Element::new("commandline").with("xmlns", "http://libvirt.org/schemas/domain/qemu/1.0");
-    words.children.extend(sharing);
+    words.children.extend(arguments.into_iter().map(|word| Element::new("arg").with("value", word)));
     let mut helper = Element::new("domain").with("type", vm.get("type")?);
     helper.children = vec![
         Element::new("name").with_text(&format!("landfall-helper-{number}")),
-        Element::new("uuid").with_text(&id.to_string()),
+        Element::new("uuid").with_text(&helper_id(number).to_string()),
         Element::new("memory").with("unit", "MiB").with_text("16"),
         Element::new("os").with_child(vm.child("os")?.child("type")?.clone()),
         devices,

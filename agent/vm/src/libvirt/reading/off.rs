@@ -90,16 +90,6 @@ async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
     .await
 }
 
-fn unreadable_until_resumed(vm: VmId, image: &Image) -> Refusal {
-    let target = &image.target;
-    let message = format!(
-        "the VM was restored or migrated while paused, and its encrypted disk '{target}' cannot be read until it runs"
-    );
-    Refusal::new(Class::Failed, Code::VmBusy.word(), message)
-        .field(&format!("disk.{target}"))
-        .remedy(format!("resume it: `virsh resume {vm}`"))
-}
-
 impl Off {
     /// Serves the disks of the VM that was `seen`, with what was written since the mark. Unless that is `asked`, the disks
     /// are only watched, for an agent that reads the files.
@@ -162,10 +152,6 @@ impl Off {
     async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
         let mut plain = options(&found.image.path, found.image.format);
         if is_indirect(&found.image.path) {
-            // A helper could not give way in time: `virsh resume` runs no hook.
-            if self.seen.domain.run.is_some() {
-                return Err(unreadable_until_resumed(self.vm, &found.image));
-            }
             let helper =
                 Helper::start(host, self.seen.description.stored(), found.image.target.as_str(), false).await?;
             let view = helper.view.clone();

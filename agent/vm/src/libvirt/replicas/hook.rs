@@ -33,12 +33,6 @@ pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-
 
 /// How the UUID of a helper begins. The hook lets it have a reserved disk.
 const HELPER: u128 = 0x1a9d_fa11_0001_4000_8000;
-/// How the name of the mark of a helper that reads ends.
-const READER: &str = "reader";
-/// What the hook writes into that mark for the helper, and for the VM. While the hook runs for a VM, libvirt may add no
-/// domain and forget none, so the hook itself refuses a helper that comes second, and removes the mark of one that ends.
-pub(in crate::libvirt) const OPENS: &str = "opens";
-pub(in crate::libvirt) const STARTS: &str = "starts";
 
 /// The UUID of the helper `number`.
 pub(in crate::libvirt) fn helper_id(number: u64) -> VmId {
@@ -47,19 +41,6 @@ pub(in crate::libvirt) fn helper_id(number: u64) -> VmId {
 
 pub(in crate::libvirt) fn is_helper(vm: VmId) -> bool {
     vm.0.as_u128() >> 48 == HELPER
-}
-
-/// The file that has a start of `vm` wait for the helper `number`. `replicas` is the service's folder of replicas.
-pub(in crate::libvirt) fn reader_mark(replicas: &Path, vm: VmId, number: u64) -> PathBuf {
-    replicas.join(super::LOCKS).join(format!("{vm}.{number}.{READER}"))
-}
-
-/// Removes the marks of helpers, of which none runs, and makes their folder. Blocks.
-pub(in crate::libvirt) fn forget_readers(replicas: &Path) {
-    let locks = replicas.join(super::LOCKS);
-    let files = fs::read_dir(&locks).into_iter().flatten().flatten().map(|file| file.path());
-    files.filter(|file| file.extension().is_some_and(|end| end == READER)).for_each(|file| drop(remove(&file)));
-    drop(create_folder(&locks));
 }
 
 /// The hook of this host's libvirt, and the folder of its locks.
@@ -241,14 +222,8 @@ fn script(locks: &Path) -> String {
         r#"#!/bin/sh
 # Written by Landfall. Keeps libvirt from starting a VM of which another site has the right to run it.
 locks='{locks}'
-case $1/$2 in landfall-helper-*/stopped) rm -f "$locks"/*."${{1##*-}}".{READER} ;; esac
 [ "$2" = prepare ] || exit 0
-# A start and a helper that reads both sign the helper's mark. Who is first decides.
-first() {{
-  word=
-  [ ! -e "$1" ] || {{ echo "$2" >>"$1"; read -r word <"$1"; }}
-}}
-vm= word=
+vm=
 while IFS= read -r line; do
   case $line in
   *'<uuid>'*'</uuid>'*)
@@ -266,13 +241,7 @@ while IFS= read -r line; do
       echo "{SAID}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
-    case $vm in {helper}*)
-      for mark in "$locks"/*."${{1##*-}}".{READER}; do first "$mark" {OPENS}; done
-      [ "$word" != {STARTS} ] || echo "its VM is being started" >&2
-      [ "$word" != {STARTS} ]
-      exit
-      ;;
-    esac
+    case $vm in {helper}*) exit 0 ;; esac
     ;;
   *'<source '*)
     for list in "$locks"/*.reserved; do
@@ -287,14 +256,6 @@ while IFS= read -r line; do
     done
     ;;
   esac
-done
-for mark in "$locks/$vm".*.{READER}; do first "$mark" {STARTS}; done
-tries=0
-for mark in "$locks/$vm".*.{READER}; do
-  first "$mark" {STARTS}
-  [ "$word" = {OPENS} ] || continue
-  while [ -e "$mark" ] && [ $((tries += 1)) -le 150 ]; do sleep 0.1; done
-  [ ! -e "$mark" ] || rm -f "$mark"
 done
 exit 0
 "#
@@ -339,12 +300,14 @@ mod tests {
     use super::*;
 
     const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
+    const SOURCE: &str = "file='/vms/web.qcow2'";
 
     /// What the hook answers for a VM of this name.
     fn asked(hook: &Hook, name: &str, operation: &str) -> (bool, String) {
         let id = name.strip_prefix("landfall-helper-").map_or(VM.parse().unwrap(), |n| helper_id(n.parse().unwrap()));
         let xml = format!(
-            "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{id}</uuid>\n  <title>&lt;uuid&gt;</title>\n</domain>\n"
+            "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{id}</uuid>\n  <title>&lt;uuid&gt;</title>\n  \
+             <source {SOURCE}/>\n</domain>\n"
         );
         let mut child = Command::new(&hook.file)
             .args([name, operation, "begin", "-"])
@@ -384,27 +347,13 @@ mod tests {
     }
 
     #[test]
-    fn a_start_refuses_a_helper_that_comes_later_and_waits_for_one_that_came_before() {
+    fn only_a_helper_may_have_a_reserved_disk() {
         let root = tempfile::tempdir().unwrap();
-        let hook = Hook::new(root.path(), root.path().join(crate::libvirt::replicas::LOCKS));
+        let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();
-        let mark = |number| reader_mark(root.path(), VM.parse().unwrap(), number);
-        fs::write(mark(1), "").unwrap();
-        assert!(asked(&hook, "web", "prepare").0);
-        assert_eq!(asked(&hook, "landfall-helper-1", "prepare"), (false, "its VM is being started\n".to_owned()));
-        assert!(asked(&hook, "landfall-helper-3", "prepare").0, "one that writes has no mark");
-
-        fs::write(mark(2), "").unwrap();
-        assert!(asked(&hook, "landfall-helper-2", "prepare").0);
-        std::thread::scope(|scope| {
-            let start = scope.spawn(|| asked(&hook, "web", "prepare"));
-            while !fs::read_to_string(mark(2)).unwrap().contains(STARTS) {
-                std::thread::yield_now();
-            }
-            assert!(!start.is_finished());
-            asked(&hook, "landfall-helper-2", "stopped");
-            assert!(!mark(2).exists() && start.join().unwrap().0);
-        });
+        hook.reserve(VM.parse().unwrap(), &[SOURCE.to_owned()]).unwrap();
+        assert!(asked(&hook, "web", "prepare").1.contains(HALF_WRITTEN));
+        assert!(asked(&hook, "landfall-helper-1", "prepare").0);
     }
 
     #[test]
