@@ -42,6 +42,7 @@ mod replicas;
 mod replicating;
 mod restoring;
 mod service;
+mod shutdown;
 mod site;
 mod site_histories;
 mod snapshots;

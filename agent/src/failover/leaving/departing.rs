@@ -120,6 +120,7 @@ impl Failover {
 
     /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
+        let last_step = self.node.runs.lock().get(&vm).and_then(|figures| Step::of(&figures.step));
         self.step(vm, Step::Stopping, None);
         // The plan checked this too, but perhaps at another node, and the VM may have changed since.
         if let Some(obstacle) = self.obstacle_to_stop(&primary.vm).await? {
@@ -141,6 +142,10 @@ impl Failover {
             return self.give_up_departure(vm, departure, saved).await;
         }
         let disks = self.replicated_disks(&stopped)?;
+        if last_step == Some(Step::Stopping) {
+            // That try's fault is over. A run would give up on it while the last changes travel.
+            self.fault(vm, None);
+        }
         self.step(vm, Step::Sending, None);
         let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
             Ok(Ok(point)) => point,

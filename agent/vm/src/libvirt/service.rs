@@ -263,7 +263,7 @@ impl VmService for Libvirt {
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         if self.inner.catalog.get(vm)?.domain.role == VmRole::Primary {
-            return stopping::shut_down(&self.inner.instants, &self.inner.pacemaker, vm).await;
+            return stopping::shut_down(&self.inner, vm).await;
         }
         let stopped = self.inner.replicas.stop(vm).await;
         self.inner.follow(vm).await;
@@ -272,7 +272,7 @@ impl VmService for Libvirt {
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         self.inner.replicas.restart_when_unlocked(vm).await?;
-        stopping::shut_down(&self.inner.instants, &self.inner.pacemaker, vm).await
+        stopping::shut_down(&self.inner, vm).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {

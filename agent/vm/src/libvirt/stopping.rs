@@ -8,6 +8,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
@@ -15,9 +16,8 @@ use super::daemon::virsh::{ASK, CHANGE, MIGRATED};
 use super::domain::Domain;
 use super::host::{Host, field};
 use super::machine::Description;
-use super::pacemaker::Pacemaker;
-use super::reading::instants::Instants;
 use super::replicas::is_locked;
+use super::service::Inner;
 use crate::instant::Note;
 use crate::retired::REPLICAS;
 use crate::service::{ASK_AGAIN, MIGRATED_AWAY, VmRole};
@@ -28,24 +28,35 @@ const SHUTDOWN: Duration = Duration::from_secs(120);
 const AT_A_TIME: usize = 128;
 
 /// Asks the guest of `vm` to shut down, and waits until it is off.
-pub(super) async fn shut_down(instants: &Arc<Instants>, pacemaker: &Pacemaker, vm: VmId) -> Result<(), Refusal> {
-    let job = instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
-    let off = async {
-        let is_asked = pacemaker.stop(vm).await?;
-        until_off(&instants.host, &instants.catalog, vm, is_asked).await
-    };
-    let off = off.await;
-    if let Some(job) = job {
-        instants.thaw(job, None).await;
-    }
-    off
+pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refusal> {
+    let (_wanted, given_up) = oneshot::channel::<()>();
+    let service = service.clone();
+    // In a task of its own: also after a caller has given up, the VM's cycles must go on as soon as it is off.
+    let whole = tokio::spawn(async move {
+        let job = service.instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
+        let off = tokio::select! {
+            biased;
+            _ = given_up => {
+                _ = timeout(SHUTDOWN, service.catalog.until_off(vm)).await;
+                Ok(())
+            }
+            off = until_off(&service, vm) => off,
+        };
+        if let Some(job) = job {
+            service.instants.thaw(job, None).await;
+        }
+        off
+    });
+    whole.await.map_err(|error| Refusal::new(Class::Failed, "internal", error.to_string()))?
 }
 
-/// If Pacemaker `is_asked`, that has the first turn: it stops what depends on the VM before.
-async fn until_off(host: &Arc<Host>, catalog: &Catalog, vm: VmId, mut is_asked: bool) -> Result<(), Refusal> {
+async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
+    let (host, catalog) = (&service.host, &service.catalog);
+    // Pacemaker has the first turn: it stops what depends on the VM before.
+    let mut is_asked = service.pacemaker.stop(vm).await?;
     let name = catalog.get(vm)?.domain.name.clone();
-    let mut refused = None;
     let off = async {
+        let (mut refusals, mut was_accepted) = (0, false);
         loop {
             let asked = ask(host, vm, std::mem::take(&mut is_asked)).await;
             catalog.invalidate(vm);
@@ -53,10 +64,11 @@ async fn until_off(host: &Arc<Host>, catalog: &Catalog, vm: VmId, mut is_asked: 
             if timeout(ASK_AGAIN, catalog.until_off(vm)).await.is_ok() {
                 return Ok(());
             }
-            // Only now, and only twice in a row: a guest that ends at that very moment does not answer either.
-            match (refused.take(), asked) {
-                (Some(_), Err(refusal)) => return Err(refusal),
-                (_, asked) => refused = asked.err(),
+            // A guest that is ending does not answer, and neither does libvirt for 30 s if the VM had a job.
+            match asked {
+                Ok(()) => was_accepted = true,
+                Err(refusal) if refusals > 0 && !was_accepted => return Err(refusal),
+                Err(_) => refusals += 1,
             }
         }
     };

@@ -62,7 +62,7 @@ enum Held {
     Running(Running),
     Off(Box<Off>),
     /// Nothing is read: the guest is about to shut down.
-    Shutdown(Box<Shutdown>),
+    Shutdown(Option<Box<Shutdown>>),
 }
 
 impl Instants {
@@ -103,29 +103,32 @@ impl Instants {
         self.hold(id, vm, hold, Box::pin(self.read(id, vm, asked))).await
     }
 
-    /// Keeps the last writes of `vm` if it shuts down within `hold`, until what is given is thawed. `None` if that takes
-    /// nothing, or cannot be had: then its disks are compared.
+    /// Keeps cycles off `vm` while it shuts down, for at most `hold`, until the result is thawed. That keeps the last
+    /// writes of raw disks. And if a guest with an agent ends during a job, libvirt stands still for 30 s.
     pub(in crate::libvirt) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
-        let known = self.catalog.get(vm).ok()?;
-        let has_some = known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
-        if !(self.host.uses_monitor && has_some && known.domain.run.is_some()) {
+        let known = self.catalog.get(vm).ok().filter(|known| known.domain.run.is_some())?;
+        let in_memory = self.host.uses_monitor && known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+        if !in_memory && !known.domain.has_agent {
             return None;
         }
         let id = FreezeId(self.host.numbers.next().ok()?);
-        let this = self.clone();
-        let begun = tokio::spawn(async move {
-            let begin = async {
-                let seen = this.host.query(vm).await?;
-                let found = this.host.images(&seen.domain).await.into_iter().flatten().collect();
-                let job = Shutdown::begin(&this.host, &this.catalog, id.0, &seen, found).await?;
-                let lost = || Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes");
-                Ok((Held::Shutdown(Box::new(job.ok_or_else(lost)?)), id, 0))
-            };
-            this.hold(id, vm, hold, begin).await
-        });
-        let compared =
-            |refusal: &Refusal| tracing::warn!(%vm, %refusal, "the VM's disks will be compared once it is off");
-        begun.await.ok()?.inspect_err(compared).ok()
+        let compared = |refusal: &Refusal| {
+            if in_memory {
+                tracing::warn!(%vm, %refusal, "the VM's disks will be compared once it is off");
+            }
+        };
+        let begin = async {
+            let job = if in_memory { self.witness(id, vm).await.inspect_err(compared).ok() } else { None };
+            Ok((Held::Shutdown(job.map(Box::new)), id, 0))
+        };
+        self.hold(id, vm, hold, begin).await.inspect_err(compared).ok()
+    }
+
+    async fn witness(&self, id: FreezeId, vm: VmId) -> Result<Shutdown, Refusal> {
+        let seen = self.host.query(vm).await?;
+        let found = self.host.images(&seen.domain).await.into_iter().flatten().collect();
+        let job = Shutdown::begin(&self.host, &self.catalog, id.0, &seen, found).await?;
+        job.ok_or_else(|| Refusal::new(Class::Failed, "tracking_lost", "QEMU has no record of the writes"))
     }
 
     /// Runs `begin` in the VM's turn, and ends what it has begun after `hold`, or at the free scratch space that it names.
@@ -355,7 +358,8 @@ impl Instants {
                 idle.end(&self.host, marks).await;
                 true
             }
-            Held::Shutdown(job) => {
+            Held::Shutdown(None) => true,
+            Held::Shutdown(Some(job)) => {
                 job.end(&self.host, &self.catalog).await;
                 true
             }
