@@ -191,6 +191,10 @@ fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed(
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
     p.first().stop_agent();
     oracle.write(&machine, "vda");
+    // Its next boot is to have another image, of which no point may be made yet.
+    let next = host.virsh(&["dumpxml", "--inactive", MAIL]).replace("vdb.luks", "next.luks");
+    Encrypted::new(&site.hosts()[..1], &machine.folder, "raw", "next").io("write -P 9 0 4k");
+    host.virsh(&["define", path(&machine.file("next.xml", &next))]);
     eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
     host.virsh(&["start", MAIL]);
     p.first().continue_agent();
@@ -226,9 +230,11 @@ fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it
 /// A protected VM on the first of `hosts`, with a chain of two encrypted qcow2 images, and an encrypted raw image.
 fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (Machine<'a>, Oracle) {
     let (machine, mut oracle) = (Machine::at(site, &hosts[0], MAIL), Oracle::default());
-    let [top, base, raw] = [("qcow2", "vda"), ("qcow2", "base"), ("raw", "vdb")]
-        .map(|(format, name)| Encrypted::new(hosts, &machine.folder, format, name));
-    ["vda", "vdb"].into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
+    let top = Encrypted::unwritten(hosts, &machine.folder, "qcow2", "vda");
+    let [base, raw] =
+        [("qcow2", "base"), ("raw", "vdb")].map(|(format, name)| Encrypted::new(hosts, &machine.folder, format, name));
+    base.io("write -P 7 0 4M");
+    oracle.restored([("vda".to_owned(), vec![7; 4 * MIB]), ("vdb".to_owned(), vec![0; 4 * MIB])].into());
     machine.define(&[], &(top.over(&base) + &raw.disk));
     machine.start();
     listed(p.first());

@@ -109,6 +109,13 @@ pub struct Encrypted {
 impl Encrypted {
     /// One of 4 MiB of zeroes, `raw` or `qcow2`, whose secret `hosts` have.
     pub fn new(hosts: &[Host], folder: &Path, format: &str, target: &str) -> Self {
+        let made = Self::unwritten(hosts, folder, format, target);
+        made.io("write -P 0 0 4M");
+        made
+    }
+
+    /// The same before its first write.
+    pub fn unwritten(hosts: &[Host], folder: &Path, format: &str, target: &str) -> Self {
         let file = folder.join(format!("{target}.luks"));
         let (driver, made, prefix) = match format {
             "raw" => ("luks", "", ""),
@@ -134,9 +141,7 @@ impl Encrypted {
         let secret = secret(hosts, target, ("passphrase", &usage), &["open", "--plain"]);
         let source =
             format!("<source file='{}'><encryption format='luks'>{secret}</encryption></source>", file.display());
-        let made = Self { disk: disk("file", format, &source, target), file, options };
-        made.io("write -P 0 0 4M");
-        made
+        Self { disk: disk("file", format, &source, target), file, options }
     }
 
     /// This qcow2 image as a disk whose backing file is the qcow2 image `below`.

@@ -43,9 +43,9 @@ impl Description {
         ["dumpxml", "--inactive", "--security-info", vm]
     }
 
-    /// The VM as it would start next.
-    pub(super) fn stored(&self) -> &str {
-        &self.stored
+    /// The VM as it runs, or as it would start if it is off.
+    pub(super) fn present(&self) -> &str {
+        &self.running
     }
 
     /// Why the VM is busy, if one of its disks is being copied or committed. Such a job does not end by itself.

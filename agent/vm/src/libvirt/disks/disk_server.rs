@@ -1,6 +1,6 @@
 //! A paused domain with one disk of a VM that is off, whose QEMU serves that disk. So no secret leaves libvirt.
 //!
-//! A helper that only reads locks nothing, so that the VM can be started on any host.
+//! A helper that only reads does not lock its disk, so that the VM can be started on any host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::network_name;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -37,13 +37,14 @@ const UNLOCKED: &str = "unlocked";
 struct Access {
     writes: bool,
     is_remote: bool,
+    is_qcow2: bool,
 }
 
 impl Access {
-    /// QEMU locks a file or a device against writers even if it only reads, and libvirt cannot ask it not to. So libvirt's
-    /// nodes stay inactive, which lock nothing, and the disk is opened once more with the secrets that libvirt has passed.
-    fn needs_own_nodes(self) -> bool {
-        !self.writes && !self.is_remote
+    /// QEMU locks a qcow2 image against writers even if it only reads, and libvirt cannot ask it not to. So libvirt's node
+    /// stays inactive, which locks nothing, and the image is opened once more.
+    fn needs_own_node(self) -> bool {
+        !self.writes && !self.is_remote && self.is_qcow2
     }
 }
 
@@ -67,9 +68,10 @@ impl Helper {
     ) -> Result<Self, Refusal> {
         let (vm, number) = (host.domain(definition).await?, host.numbers.next()?);
         let missing = || Refusal::not_found("disk", target);
-        let path = image::path(vm.disks.iter().find(|disk| disk.target == target).ok_or_else(missing)?)?;
+        let disk = vm.disks.iter().find(|disk| disk.target == target).ok_or_else(missing)?;
+        let path = image::path(disk)?;
         let id = helper_id(number);
-        let access = Access { writes, is_remote: network_name(&path).is_some() };
+        let access = Access { writes, is_remote: network_name(&path).is_some(), is_qcow2: disk.format == "qcow2" };
         let mut helper = described(&Element::domain(definition)?, target, number, access).ok_or_else(missing)?;
         // SELinux denies a VM of root its own folder. The helper runs no guest, so it needs no more walls than `qemu-nbd`.
         if host.virsh.run(ASK, &["capabilities"]).await?.contains("<model>selinux</model>") {
@@ -138,11 +140,8 @@ async fn serve(host: &Host, number: u64, target: &str, access: Access) -> Result
     let blocks = monitor::run(&host.virsh, id, "query-block", json!({})).await?;
     let disk = &blocks[0]["inserted"];
     let mut node = disk["node-name"].as_str().unwrap_or_default();
-    if access.needs_own_nodes() {
-        let options = unlocked(disk["file"].as_str().unwrap_or_default()).ok_or_else(|| {
-            Refusal::new(Class::Failed, "image_unusable", "its chain of backing files is too long for QEMU to name")
-        })?;
-        monitor::run(&host.virsh, id, "blockdev-add", options).await?;
+    if access.needs_own_node() {
+        open_unlocked(host, id, node).await?;
         node = UNLOCKED;
     }
     let address = json!({ "addr": { "type": "unix", "data": { "path": path } } });
@@ -153,19 +152,24 @@ async fn serve(host: &Host, number: u64, target: &str, access: Access) -> Result
     Ok((View::new(target.parse()?, path, target.to_owned()), bytes))
 }
 
-/// The options that open an encrypted disk without a lock. `name` is QEMU's name for the disk, which it cuts at 4 KiB.
-fn unlocked(name: &str) -> Option<Value> {
-    let mut options: Value = serde_json::from_str(name.strip_prefix("json:")?).ok()?;
-    let mut layer = Some(&mut options);
-    while let Some(Value::Object(fields)) = layer {
-        if let Some(secret) = fields.remove("encrypt.key-secret") {
-            fields.insert("encrypt".to_owned(), json!({ "format": "luks", "key-secret": secret }));
-        }
-        layer = fields.get_mut("backing");
-    }
-    let own = [("node-name", json!(UNLOCKED)), ("read-only", json!(true)), ("force-share", json!(true))];
-    options.as_object_mut()?.extend(own.map(|(key, value)| (key.to_owned(), value)));
-    Some(options)
+/// Opens the encrypted qcow2 image of libvirt's `node` again, with the same secret, storage and backing files.
+async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal> {
+    let objects = monitor::run(&host.virsh, id, "qom-list", json!({ "path": "/objects" })).await?;
+    let secrets = objects.as_array().into_iter().flatten().filter(|object| object["type"] == "child<secret>");
+    // libvirt names a secret after its node.
+    let secret = secrets.filter_map(|secret| secret["name"].as_str()).find(|name| name.starts_with(node));
+    let graph = monitor::run(&host.virsh, id, "query-blockstats", json!({})).await?;
+    let options = json!({
+        "driver": "qcow2",
+        "node-name": UNLOCKED,
+        "read-only": true,
+        "force-share": true,
+        "encrypt": { "format": "luks", "key-secret": secret },
+        // `force-share` reaches only the nodes that are opened with it. This one passes it on to libvirt's.
+        "file": { "driver": "raw", "file": graph[0]["parent"]["node-name"] },
+        "backing": graph[0]["backing"]["node-name"],
+    });
+    Ok(monitor::run(&host.virsh, id, "blockdev-add", options).await.map(drop)?)
 }
 
 /// The helper `number` for the disk `target` of `vm`.
@@ -191,7 +195,7 @@ fn described(vm: &Element, target: &str, number: u64, access: Access) -> Option<
     let root = Element::new("seclabel").with("type", "static").with("model", "dac").with("relabel", "no");
     // Otherwise the disk's device, which never runs, allows the server no write.
     let mut arguments = vec!["-global", "virtio-blk-device.share-rw=on"];
-    if access.needs_own_nodes() {
+    if access.needs_own_node() {
         // A QEMU that waits for a migration leaves its nodes inactive.
         arguments.extend(["-incoming", "defer"]);
     }

@@ -153,7 +153,7 @@ impl Off {
         let mut plain = options(&found.image.path, found.image.format);
         if is_indirect(&found.image.path) {
             let helper =
-                Helper::start(host, self.seen.description.stored(), found.image.target.as_str(), false).await?;
+                Helper::start(host, self.seen.description.present(), found.image.target.as_str(), false).await?;
             let view = helper.view.clone();
             self.helpers.push(helper);
             if front.is_none() {
