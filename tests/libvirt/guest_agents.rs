@@ -104,8 +104,7 @@ fn an_agent_that_starts_during_a_job_is_missed_and_the_remedy_brings_it_back() {
     drop(trap);
     doctor_says(p.first(), "libvirt has not noticed it");
 
-    host.kill_daemon();
-    host.start_daemon();
+    host.restart_daemon();
     eventually(LONG, "the agent", || host.try_virsh(&["guestinfo", "web", "--os"]));
     eventually(LONG, "the finding to go", || !p.first().call(["doctor"]).stdout.contains("libvirt has not noticed it"));
 }

@@ -6,7 +6,7 @@ use landfall_kit::rounds;
 use crate::guest::System;
 use crate::life::small_vm;
 use crate::site;
-use crate::stage::{HOME, LONG, MAIL, allow_return, clusters, exported, goes_on, is, mail, replicated};
+use crate::stage::{HOME, LONG, MAIL, allow_return, clusters, exported, goes_on, is, mail, replicated, shows};
 use crate::trap::{Trap, Victim};
 
 /// Five steps and six victims: thirty rounds have each pair once.
@@ -42,6 +42,28 @@ fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
         host.virsh(&["domjobinfo", MAIL]).contains("None") && scratch.read_dir().unwrap().count() == 0
     });
     eventually(LONG, "no checkpoint", || host.virsh(&["checkpoint-list", MAIL, "--name"]).is_empty());
+}
+
+#[test]
+fn a_job_that_libvirt_had_half_begun_when_it_crashed_is_named_and_the_remedy_ends_it() {
+    let Some(site) = site("a half begun job", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (machine, mut oracle) = small_vm(&site, host);
+    replicated(&r, &p);
+    let between_jobs = Trap::set(host, "domjobinfo").sprung();
+    host.kill_daemon();
+    // libvirt saves this line first, and the job's disks some milliseconds later.
+    let begun = "/<domain /i <job type='none' async='backup'/>";
+    host.run("sed", &["-i", begun, &format!("/run/libvirt/qemu/{MAIL}.xml")]);
+    host.start_daemon();
+    drop(between_jobs);
+    shows(p.first(), "the remedy", |shown| shown["fault"].to_string().contains("libvirt has crashed"));
+
+    host.virsh(&["destroy", MAIL, "--graceful"]);
+    host.restart_daemon();
+    machine.start();
+    oracle.write(&machine, "vda");
+    oracle.arrives(&r, "the remedy");
 }
 
 #[test]

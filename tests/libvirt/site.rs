@@ -228,6 +228,15 @@ impl Host {
         daemon.wait().expect("a child of this test");
     }
 
+    /// Restarts libvirtd as systemd does: it finishes the calls that it has begun.
+    pub fn restart_daemon(&self) {
+        let mut daemon = self.daemon().take().expect("a libvirtd");
+        self.signal("TERM", &daemon.id().to_string());
+        daemon.wait().expect("a child of this test");
+        self.start_daemon();
+        self.wait_ready();
+    }
+
     /// Has libvirtd read its hooks again.
     pub fn reload_daemon(&self) {
         let daemon = self.daemon().as_ref().map(Child::id).expect("a libvirtd");

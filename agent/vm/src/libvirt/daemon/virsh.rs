@@ -148,6 +148,13 @@ impl From<Failure> for Refusal {
             Trouble::Silent => {
                 (Class::Unreachable, "libvirt_silent", "see what libvirt does: `journalctl -u libvirtd`")
             }
+            // libvirt restores a job that it had half begun when it crashed, and has no way to end it.
+            _ if said.contains("backup job data missing") => (
+                Class::Failed,
+                "libvirt",
+                "if this lasts, libvirt has crashed while a job of this VM began: shut the VM down, run `systemctl \
+                 restart libvirtd` (or `virtqemud`), and start the VM",
+            ),
             _ => (Class::Failed, "libvirt", "libvirt's log says more: `journalctl -u libvirtd`"),
         };
         Self::new(class, code, said).remedy(remedy)
