@@ -310,7 +310,7 @@ fn a_planned_move_waits_for_a_guest_whose_shutdown_outlasts_cycles() {
     replicated(&r, &p);
     let p1 = p.first();
     typed(p1, "site failover Home --yes --no-wait");
-    let logged = || p1.log().matches("is being read already").count();
+    let logged = || p1.log().matches("waits for its shutdown").count();
     eventually(LONG, "a try to find the VM held", || logged() > 0);
     let first = Instant::now();
     eventually(LONG, "the time of another try", || {

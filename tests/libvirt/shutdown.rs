@@ -1,23 +1,46 @@
 //! The shutdown that Landfall asks of a guest before its VM moves.
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{Cluster, eventually};
 
 use crate::machine::{Disk, Machine};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
+use crate::site::{Host, Site};
 use crate::stage::{LONG, MAIL, clusters, replicated};
 use crate::trap::{Trap, Victim};
 use crate::whole_site::{AGENT, until};
+
+/// A protected VM whose guest has an agent's channel, and ignores the request.
+fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster) -> (Machine<'a>, Oracle) {
+    let (machine, mut oracle) = (Machine::at(site, host, MAIL), Oracle::default());
+    machine.define(&[Disk::of("vda", &machine.image("vda", "4M"))], AGENT);
+    oracle.resize("vda", 4 * MIB);
+    machine.start();
+    replicated(r, p);
+    (machine, oracle)
+}
+
+#[test]
+fn the_wait_for_a_shutdown_is_no_fault() {
+    let Some(site) = site("the wait for a shutdown", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let ((_machine, _), p1) = (deaf_vm(&site, host, &r, &p), p.first());
+    std::thread::scope(|scope| {
+        let stop = scope.spawn(|| p1.call_within(LONG, ["vm", "stop", MAIL]));
+        eventually(LONG, "a cycle to wait for the shutdown", || p1.log().contains("waits for its shutdown"));
+        until(p1, &format!("vm show {MAIL}"), |shown| shown["activity"] == "waiting" && shown["fault"].is_null());
+        host.virsh(&["destroy", MAIL, "--graceful"]);
+        assert_eq!(stop.join().unwrap().code, Some(0));
+    });
+    until(p1, &format!("vm show {MAIL}"), |shown| shown["consistency"] == "off");
+    assert!(!p1.log().lines().any(|line| line.contains("WARN") && line.contains("waits for its shutdown")));
+}
 
 #[test]
 fn no_cycle_meets_a_guest_that_shuts_down_and_a_failed_try_is_forgotten_once_it_is_off() {
     let Some(site) = site("a shutdown beside cycles", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let (machine, mut oracle, p1) = (Machine::at(&site, host, MAIL), Oracle::default(), p.first());
-    machine.define(&[Disk::of("vda", &machine.image("vda", "4M"))], AGENT);
-    oracle.resize("vda", 4 * MIB);
-    machine.start();
-    replicated(&r, &p);
+    let ((machine, mut oracle), p1) = (deaf_vm(&site, host, &r, &p), p.first());
     let status = format!("failover status {MAIL}");
 
     let trap = Trap::set(host, "shutdown");
@@ -27,7 +50,7 @@ fn no_cycle_meets_a_guest_that_shuts_down_and_a_failed_try_is_forgotten_once_it_
     Victim::Service.kill(trap, p1, host);
     drop(second_try.sprung());
     until(p1, &status, |shown| !shown["fault"].is_null());
-    let waits = || p1.log().matches("is being read already").count();
+    let waits = || p1.log().matches("waits for its shutdown").count();
     let before = waits();
     oracle.write(&machine, "vda");
     eventually(LONG, "a cycle to wait for the shutdown", || waits() > before);

@@ -49,7 +49,7 @@ pub(super) fn is_held(trouble: &Trouble) -> bool {
 pub(super) fn is_busy(trouble: &Trouble) -> bool {
     let Trouble::Here(refusal) = trouble else { return false };
     Code::of(refusal) == Some(Code::VmBusy)
-        || refusal.code == "vm_frozen"
+        || ["vm_frozen", "vm_shuts_down"].contains(&refusal.code.as_str())
         || (refusal.class == Class::NotFound && refusal.code == "not_found")
 }
 
@@ -60,13 +60,13 @@ impl Sender {
         (self.interval() * PATIENCE).max(least)
     }
 
-    /// Whether a planned failover or a restore holds the VM over its shutdown, which has a deadline of its own. Then no
-    /// fault is shown: a run gives up on one that lasts.
+    /// Whether the VM is held over its shutdown, which has a deadline of its own. Then no fault is shown: a run gives up on
+    /// one that lasts.
     pub(super) fn waits_for_shutdown(&self, trouble: &Trouble) -> bool {
-        let is_read = matches!(trouble, Trouble::Here(refusal) if refusal.code == "vm_frozen");
+        let is = |code: &str| matches!(trouble, Trouble::Here(refusal) if refusal.code == code);
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         let is_leaving = state.vm(vm).departure.is_some() || state.planned_restart(vm).is_some();
-        let waits = is_read && (is_leaving || state.site.restore_of(vm).is_some());
+        let waits = is("vm_shuts_down") || (is("vm_frozen") && (is_leaving || state.site.restore_of(vm).is_some()));
         self.figures.send_if_modified(|figures| waits && figures.fault.take().is_some());
         waits
     }

@@ -55,8 +55,9 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     // Pacemaker has the first turn: it stops what depends on the VM before.
     let mut is_asked = service.pacemaker.stop(vm).await?;
     let name = catalog.get(vm)?.domain.name.clone();
+    let mut refused = None;
     let off = async {
-        let (mut refusals, mut was_accepted) = (0, false);
+        let mut was_accepted = false;
         loop {
             let asked = ask(host, vm, std::mem::take(&mut is_asked)).await;
             catalog.invalidate(vm);
@@ -65,14 +66,17 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
                 return Ok(());
             }
             // A guest that is ending does not answer, and neither does libvirt for 30 s if the VM had a job.
+            was_accepted |= asked.is_ok();
             match asked {
-                Ok(()) => was_accepted = true,
-                Err(refusal) if refusals > 0 && !was_accepted => return Err(refusal),
-                Err(_) => refusals += 1,
+                Err(refusal) if refused.is_some() && !was_accepted => return Err(refusal),
+                asked => refused = asked.err(),
             }
         }
     };
-    timeout(SHUTDOWN, off).await.unwrap_or_else(|_| {
+    let off = timeout(SHUTDOWN, off).await;
+    off.unwrap_or_else(|_| {
+        // Then the guest is not known to be at fault.
+        refused.map_or(Ok(()), Err)?;
         let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
         Err(Refusal::new(Class::Failed, "vm_does_not_stop", message)
             .field("vm")

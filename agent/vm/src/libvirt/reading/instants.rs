@@ -14,7 +14,7 @@ use tokio::time::{Instant as Moment, sleep};
 use super::job::{Begun, Job, Running};
 use super::off::{Off, is_off, may_be_outdated};
 use super::scratch::CHECK_EVERY;
-use super::turns::{Turn, Turns};
+use super::turns::{Turn, Turns, shuts_down};
 use crate::instant::{Asked, Instant, Mark, Note};
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure};
@@ -141,7 +141,8 @@ impl Instants {
     ) -> Result<T, Refusal> {
         self.enter(id, vm)?;
         let taken = async {
-            let turn = self.turns.take(vm, TURN_PATIENCE).await?;
+            let turn = self.turns.take(vm, TURN_PATIENCE).await;
+            let turn = turn.map_err(|taken| if self.is_shutting_down(vm) { shuts_down(vm) } else { taken })?;
             let (held, instant, least) = begin.await?;
             Ok(((held, turn), instant, least))
         };
@@ -169,6 +170,10 @@ impl Instants {
         self.end(held, None).await;
         Err(Refusal::new(Class::Failed, "freeze_expired", "all reading was ended while this VM's reading began")
             .remedy("no action is needed: it is tried again"))
+    }
+
+    fn is_shutting_down(&self, vm: VmId) -> bool {
+        self.open.lock().values().any(|entry| entry.vm == vm && matches!(entry.held, Some((Held::Shutdown(_), _))))
     }
 
     /// Enters an instant before it begins, so that [`Instants::thaw_all`] ends it too.
@@ -387,8 +392,9 @@ impl Instants {
         let id = {
             let open = self.open.lock();
             let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
-            // The one that holds the VM, rather than one that waits.
-            of_vm.min_by_key(|(_, entry)| entry.held.is_none()).map(|(id, _)| *id)
+            // The one that holds the VM, rather than one that waits. A shutdown without a witness uses no room.
+            let holder = of_vm.min_by_key(|(_, entry)| entry.held.is_none());
+            holder.filter(|(_, entry)| !matches!(entry.held, Some((Held::Shutdown(None), _)))).map(|(id, _)| *id)
         };
         let Some(id) = id else { return };
         self.thaw(id, None).await;

@@ -34,6 +34,13 @@ impl Turns {
     }
 }
 
+/// The turn of `vm` is held over its shutdown.
+pub(super) fn shuts_down(vm: VmId) -> Refusal {
+    Refusal::new(Class::Failed, "vm_shuts_down", format!("VM {vm} is not read while Landfall waits for its shutdown"))
+        .field("vm")
+        .remedy("no action is needed: that wait ends within two minutes")
+}
+
 impl Drop for Turn {
     fn drop(&mut self) {
         self.0.0.send_modify(|taken| _ = taken.remove(&self.1));
