@@ -121,9 +121,7 @@ fn a_paused_vm_keeps_its_volume_tracked_where_libvirt_gives_each_qemu_its_own_de
     // Without /dev/kvm in the list: libvirt cannot both copy and move the file that hides it on these hosts.
     let own_devices = "namespaces=['mount']\ncgroup_device_acl=['/dev/null','/dev/zero','/dev/urandom']";
     fs::write(&settings, fs::read_to_string(&settings).unwrap().replace("namespaces=[]", own_devices)).unwrap();
-    host.kill_daemon();
-    host.start_daemon();
-    host.wait_ready();
+    host.restart_daemon();
     let (r, p) = clusters(&site);
     let machine = Machine::at(&site, host, MAIL);
     machine.define(&[], &block(&volume, "raw"));
