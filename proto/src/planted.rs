@@ -12,6 +12,7 @@ macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident,)*) => {
         /// A mistake. Its name is the value of `LANDFALL_PLANTED`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
         }
@@ -231,6 +232,12 @@ bugs! {
     OffAssumed,
     /// A failover announces that it loses nothing.
     LossNotAnnounced,
+    /// A part is listed as a point.
+    PartListed,
+    /// A part is written into the base of the last whole point.
+    PartOverwritesPoint,
+    /// What a VM writes during a round of parts is not sent.
+    RoundForgetsWrites,
 }
 
 /// Whether this process has `bug`.

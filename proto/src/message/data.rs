@@ -68,7 +68,7 @@ pub enum Hello {
 pub enum Welcome {
     /// Go on.
     Ready {
-        /// The newest listed point.
+        /// What the next change set builds on: the newest listed point, or since level 7 the last part above it.
         newest: Option<Tip>,
         /// What an earlier session left staged and durable, to be resumed where the end root is the same.
         staged: Option<Staged>,
@@ -93,10 +93,11 @@ pub enum Welcome {
 /// Points that each side sends the other: the newest and the 24 older ones that a replica can be asked to keep.
 pub const POINTS_TOLD: usize = 25;
 
-/// The identity of a point's content.
+/// The identity of a point's content, or of a [part's](super::part).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tip {
     /// Its sequence number.
+    #[serde(with = "super::part::leveled")]
     pub sequence: u64,
     /// Its content root.
     pub root: Root,

@@ -14,6 +14,7 @@ pub mod index;
 pub mod join;
 pub mod leaves;
 mod local;
+pub mod part;
 pub mod pass;
 pub mod point;
 pub mod reach;
