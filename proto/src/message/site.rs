@@ -131,6 +131,25 @@ pub enum MemberRequest {
     Connection(Form<5>, VmId, ConnectionVerb),
     /// About the past of this VM.
     Rewind(Form<5>, VmId, RewindRequest),
+    /// Which exports and seeds of this VM are under way with you?
+    Exports(Form<7>, VmId),
+    /// Stop them.
+    StopExports(Form<7>, VmId),
+}
+
+/// An export or a seed that is under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportFigures {
+    /// The command that has begun it, such as `vm seed import`.
+    pub command: String,
+    /// The folder that it writes or reads.
+    pub folder: String,
+    /// When it began.
+    pub started_at: UnixMillis,
+    /// How far it has got in the disks.
+    pub done_bytes: u64,
+    /// The sizes of the disks together; 0 until they are known.
+    pub total_bytes: u64,
 }
 
 /// What is done with a TCP connection to a copy in a drill. Each has a number, and counts its bytes in both directions,
@@ -298,6 +317,8 @@ pub enum MemberAnswer {
     Connection(Form<5>, ConnectionNews),
     /// To Rewind.
     Rewind(Form<5>, RewindAnswer),
+    /// To Exports and StopExports.
+    Exports(Form<7>, Vec<ExportFigures>),
 }
 
 // The names under which these were released.
