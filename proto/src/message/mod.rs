@@ -20,5 +20,6 @@ pub mod point;
 pub mod reach;
 pub mod reading;
 pub mod rewind;
+pub mod room;
 pub mod site;
 pub mod traffic;

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{StorageName, UnixMillis, VmId, VmName};
+use crate::id::{Fqdn, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
+use crate::message::room::{RoomNeed, VmLoad};
 use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
@@ -57,6 +58,8 @@ pub enum SiteRequest {
     Rewind(Form<5>, VmId, RewindRequest),
     /// Whether we have rules of subnets for your VMs.
     HasRules(Form<6>, bool),
+    /// Which room would you need if these VMs moved to you?
+    Needs(Form<7>, Vec<VmLoad>),
 }
 
 /// A run as it would begin, with what a person should know before.
@@ -82,6 +85,8 @@ pub enum SiteAnswer {
     Half(Option<SiteRun>),
     /// To Rewind.
     Rewind(Form<5>, RewindAnswer),
+    /// To Needs, one for each file system.
+    Needs(Form<7>, Vec<RoomNeed>),
 }
 
 /// A request of a member, for a run or for the page.
@@ -135,6 +140,10 @@ pub enum MemberRequest {
     Exports(Form<7>, VmId),
     /// Stop them.
     StopExports(Form<7>, VmId),
+    /// What would this VM take along to that site, and which room would you need for its leaving?
+    Departure(Form<7>, VmId, Fqdn),
+    /// Which room would you need if this VM came to you from that site?
+    Arrival(Form<7>, VmLoad, Fqdn),
 }
 
 /// An export or a seed that is under way.
@@ -319,6 +328,10 @@ pub enum MemberAnswer {
     Rewind(Form<5>, RewindAnswer),
     /// To Exports and StopExports.
     Exports(Form<7>, Vec<ExportFigures>),
+    /// To Departure.
+    Departure(Form<7>, VmLoad, Vec<RoomNeed>),
+    /// To Arrival.
+    Arrival(Form<7>, Vec<RoomNeed>),
 }
 
 // The names under which these were released.

@@ -6,6 +6,7 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
     FetchAnswer, Gap, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
 };
+use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::message::site::{
     ConnectionNews, ConnectionVerb, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest,
     RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
@@ -183,7 +184,26 @@ fn history_steps() -> [HistoryStep; 17] {
     ]
 }
 
-fn site_requests() -> [SiteRequest; 17] {
+fn load() -> VmLoad {
+    VmLoad {
+        vm: vm(),
+        disks: disks().into_iter().map(|disk| DiskLoad { disk, data_bytes: 9, written_bytes: 5 }).collect(),
+    }
+}
+
+fn needs() -> Vec<RoomNeed> {
+    let folder = "/srv".into();
+    vec![RoomNeed {
+        node: "r1".parse().unwrap(),
+        file_system: 8,
+        folder,
+        available_bytes: 9,
+        lasting_bytes: 5,
+        passing_bytes: 3,
+    }]
+}
+
+fn site_requests() -> [SiteRequest; 18] {
     [
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
@@ -202,19 +222,21 @@ fn site_requests() -> [SiteRequest; 17] {
         SiteRequest::GuestNetworks(Form, guest_networks()),
         SiteRequest::Rewind(Form, vm(), RewindRequest::Make(Which::Number(5))),
         SiteRequest::HasRules(Form, true),
+        SiteRequest::Needs(Form, vec![load()]),
     ]
 }
 
-fn site_answers() -> [SiteAnswer; 3] {
+fn site_answers() -> [SiteAnswer; 4] {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
     [
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
         SiteAnswer::Half(Some(run())),
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
+        SiteAnswer::Needs(Form, needs()),
     ]
 }
 
-fn job_requests() -> [MemberRequest; 18] {
+fn job_requests() -> [MemberRequest; 20] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -235,10 +257,12 @@ fn job_requests() -> [MemberRequest; 18] {
         MemberRequest::Steps(Form),
         MemberRequest::Connection(Form, vm(), ConnectionVerb::Open(80)),
         MemberRequest::Rewind(Form, vm(), RewindRequest::Label(label())),
+        MemberRequest::Departure(Form, vm(), run().peer),
+        MemberRequest::Arrival(Form, load(), run().peer),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 14] {
+fn job_answers() -> [MemberAnswer; 16] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -270,6 +294,8 @@ fn job_answers() -> [MemberAnswer; 14] {
         MemberAnswer::Steps(Form, vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
         MemberAnswer::Connection(Form, ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
         MemberAnswer::Rewind(Form, listing()),
+        MemberAnswer::Departure(Form, load(), needs()),
+        MemberAnswer::Arrival(Form, needs()),
     ]
 }
 

@@ -1,0 +1,43 @@
+//! What two sites tell each other before a move or a failback, to find out whether it fits.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{NodeName, VmId};
+use crate::model::DiskSpec;
+
+/// How much a VM brings along.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmLoad {
+    /// The VM.
+    pub vm: VmId,
+    /// Its replicated disks.
+    pub disks: Vec<DiskLoad>,
+}
+
+/// How much one disk holds, by the sizes of its files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskLoad {
+    /// The disk.
+    pub disk: DiskSpec,
+    /// The most data that it has.
+    pub data_bytes: u64,
+    /// The most of that which was written at the site that it leaves.
+    pub written_bytes: u64,
+}
+
+/// What a run needs on one file system of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoomNeed {
+    /// The node.
+    pub node: NodeName,
+    /// The device number of the file system.
+    pub file_system: u64,
+    /// A folder on it.
+    pub folder: String,
+    /// What can be used there.
+    pub available_bytes: u64,
+    /// What stays used. That of several VMs adds up.
+    pub lasting_bytes: u64,
+    /// What is used for a while. VMs that lack it wait for each other, so only the largest counts.
+    pub passing_bytes: u64,
+}
