@@ -19,6 +19,7 @@ use landfall_proto::model::{CaLine, CapAddress, External, Found, HostAddress, Me
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Trust, TrustView};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::room::StateRoom;
 use landfall_store::State;
 use landfall_store::consensus;
 use landfall_store::files::Files;
@@ -67,6 +68,7 @@ struct Inner {
     membership: watch::Sender<Option<Arc<Membership>>>,
     /// Held while the node becomes a member: one init or join at a time.
     enrolling: Mutex<()>,
+    _state_room: StateRoom,
 }
 
 impl Agent {
@@ -101,6 +103,7 @@ impl Agent {
         }
         let clock = Arc::clone(&seams.outside.clock);
         let inner = Inner {
+            _state_room: StateRoom::keep(&config.data_dir)?,
             config: Arc::new(config),
             external,
             vms: VmSide::new(service, Arc::clone(&clock)).with_steps(steps),

@@ -1,4 +1,4 @@
-//! The file systems of a history. As root each storage is a tmpfs that only this process sees, so it can run full, and
+//! The file systems of a history. As root each storage and `data_dir` is a tmpfs that only this process sees, so it can run full, and
 //! paths and free room are the same in every run of a seed.
 
 use std::ffi::CString;
@@ -42,16 +42,27 @@ impl Ground {
         self.folder.is_none()
     }
 
-    pub fn add_storage(&self, storage: &Path) {
+    /// Makes `folder` a file system of its own, which [`Ground::limit`] can make small.
+    pub fn add_storage(&self, folder: &Path) {
+        std::fs::create_dir_all(folder).unwrap();
         if self.is_mounted() {
-            mount_tmpfs(storage).unwrap();
+            mount_tmpfs(folder).unwrap();
+        }
+    }
+
+    /// Leaves such a folder `free` bytes, which its files use up; `None` gives it plenty again. Of a `data_dir`'s
+    /// bytes the agent keeps `room::STATE_BYTES`. Without root it does nothing.
+    pub fn limit(&self, folder: &Path, free: Option<u64>) {
+        if self.is_mounted() {
+            let room = rustix::fs::statvfs(folder).unwrap();
+            let size =
+                free.map(|free| format!("size={}", (room.f_blocks - room.f_bfree) * room.f_frsize + free.max(1)));
+            mount_remount(folder, MountFlags::empty(), size.as_deref().unwrap_or(ROOM)).unwrap();
         }
     }
 
     /// Leaves a storage no room, or gives it back.
     pub fn fill(&self, storage: &Path, is_full: bool) {
-        let room = rustix::fs::statvfs(storage).unwrap();
-        let full = format!("size={}", (room.f_blocks - room.f_bfree + 1) * room.f_frsize);
-        mount_remount(storage, MountFlags::empty(), if is_full { &full } else { ROOM }).unwrap();
+        self.limit(storage, is_full.then_some(0));
     }
 }

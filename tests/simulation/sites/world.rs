@@ -92,7 +92,10 @@ impl World {
             }
         }
         let hypervisors = Shared::new(seed, hosts);
-        hypervisors.lock().hosts.iter().for_each(|host| ground.add_storage(&host.storage()));
+        for host in &hypervisors.lock().hosts {
+            ground.add_storage(&host.storage());
+            ground.add_storage(&host.root.join("data"));
+        }
         let net = SimNet::new(seed, Weather::CALM);
         Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, seed }
     }

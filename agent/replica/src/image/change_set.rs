@@ -187,8 +187,8 @@ impl ChangeSetWriter {
         })
     }
 
-    /// Leaves `bytes` of its file system free. A change set that would take more is given up, and its room given back:
-    /// what is appended from then on is counted, so that sealing it can say how much it needs.
+    /// Reserves its room as it grows, and leaves `bytes` free, or the state's room if that is more. A change set that would take
+    /// more is given up: its room is given back, and what is appended is counted, so that sealing it can say how much it needs.
     pub fn leaving(mut self, bytes: u64) -> Self {
         self.spare = Spare::new(bytes, self.end);
         self
@@ -275,6 +275,7 @@ impl ChangeSetWriter {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }
+        self.spare.release();
         self.sealed = true;
         Ok(())
     }

@@ -61,11 +61,13 @@ fn megabytes(bytes: u64) -> String {
 
 /// `folder` has only `free` bytes free, which is not enough for `what`: that needs `needed` and leaves `kept` to others.
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
-    let (shown, [free, needed, kept]) = (quoted(&folder.to_string_lossy()), [free, needed, kept].map(megabytes));
-    let message =
-        format!("{shown} has {free} free, but {what} needs {needed}, and {kept} are kept for the agent's state");
+    let shown = quoted(&folder.to_string_lossy());
+    let mut message = format!("{shown} has {} free, but {what} needs {}", megabytes(free), megabytes(needed));
+    if kept > 0 {
+        message.push_str(&format!(", and {} are kept for the agent's state", megabytes(kept)));
+    }
     Refusal::new(Class::Failed, Code::DiskFull.word(), message)
-        .field("data_dir")
+        .field(if kept > 0 { "data_dir" } else { "path" })
         .remedy("free space on its file system, or enlarge it: sending then continues automatically")
 }
 

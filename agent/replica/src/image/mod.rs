@@ -41,6 +41,7 @@ pub mod qcow2;
 pub mod qemu;
 pub(crate) mod regions;
 pub mod restore;
+pub mod room;
 pub mod scan;
 pub mod skip;
 pub mod source;

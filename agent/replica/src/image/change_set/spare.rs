@@ -5,6 +5,7 @@ use std::path::Path;
 use landfall_proto::Refusal;
 
 use crate::image::durable;
+use crate::image::room::{self, Reservation};
 
 /// Bytes that are written between two looks at the room that is left: a look is cheap, and this is far less than anybody
 /// keeps.
@@ -12,12 +13,17 @@ const LOOK_EVERY: u64 = 4 << 20;
 /// What the writer holds in memory, and writes after a look.
 const BUFFERED: u64 = super::BUFFER_BYTES as u64;
 
-/// The room that is left; by default nobody looks.
-#[derive(Clone, Copy, Debug, Default)]
+const WHAT: &str = "a change set";
+
+/// The room of one change set. By default its caller has reserved that.
+#[derive(Debug, Default)]
 pub(super) struct Spare {
+    /// What is left to others.
     bytes: u64,
     /// Where the next look is due.
-    look_at: u64,
+    look_at: Option<u64>,
+    /// The room for what is written until then.
+    reservation: Option<Reservation>,
     /// What was free for the change set when it was given up.
     lacked: Option<u64>,
 }
@@ -25,7 +31,12 @@ pub(super) struct Spare {
 impl Spare {
     /// Leaves `bytes` free beside a file that has `end` bytes.
     pub(super) fn new(bytes: u64, end: u64) -> Self {
-        Self { bytes, look_at: end, lacked: None }
+        Self { bytes, look_at: Some(end), ..Self::default() }
+    }
+
+    /// Nothing more is written.
+    pub(super) fn release(&mut self) {
+        self.reservation = None;
     }
 
     /// Whether the file was given up.
@@ -35,12 +46,19 @@ impl Spare {
 
     /// Whether the file at `path`, which has `end` bytes, must be given up now.
     pub(super) fn ends(&mut self, path: &Path, end: u64) -> Result<bool, Refusal> {
-        if self.bytes == 0 || self.is_lacking() || end < self.look_at {
+        if self.is_lacking() || self.look_at.is_none_or(|due| end < due) {
             return Ok(false);
         }
-        let free = durable::free_bytes(path)?;
-        self.look_at = end + LOOK_EVERY;
-        self.lacked = (free < self.bytes + Self::needed(0)).then_some(free + end);
+        let mut reservation = self.reservation.take().map_or_else(|| room::reserve(path, WHAT, 0), Ok)?;
+        self.look_at = Some(end + LOOK_EVERY);
+        if reservation.resize(Self::needed(0), self.bytes).is_ok() {
+            self.reservation = Some(reservation);
+        } else {
+            drop(reservation);
+            let balance = room::balance(path)?;
+            self.bytes = self.bytes.max(balance.kept);
+            self.lacked = Some(balance.free.saturating_sub(balance.reserved) + end);
+        }
         Ok(self.is_lacking())
     }
 
@@ -52,7 +70,7 @@ impl Spare {
     /// Refuses a file that was given up and would have had `end` bytes.
     pub(super) fn check(&self, path: &Path, end: u64) -> Result<(), Refusal> {
         let Some(free) = self.lacked else { return Ok(()) };
-        Err(durable::no_room(durable::folder_of(path), "a change set", free, Self::needed(end), self.bytes))
+        Err(durable::no_room(durable::folder_of(path), WHAT, free, Self::needed(end), self.bytes))
     }
 }
 
