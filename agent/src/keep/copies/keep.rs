@@ -14,8 +14,9 @@ use landfall_store::State;
 use landfall_store::state::Fork;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::COPY_BUSY;
 use crate::keep::replicas::{Replicas, SharedStore};
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -24,6 +25,9 @@ use landfall_replica::image::extent;
 
 /// How long this node waits for an assignment that the holder has seen already.
 const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// How often a holder that waits for the store is notified of progress.
+const BUSY_CHECK: Duration = Duration::from_secs(1);
 
 /// How long the holder may say nothing: a primary may be slow, and a change set of the longest interval is on its way.
 const SILENCE_MAX: Duration = Duration::from_secs(900);
@@ -108,7 +112,11 @@ impl Kept<'_> {
         let store = self.replicas.store(replica).await?;
         let (epochs, PassHello { newest, staged, .. }) = (self.epochs(), self.hello.clone());
         let points = replica.recovery_points;
-        let mut guard = self.locked(&store).await?;
+        let mut guard = tokio::select! {
+            biased;
+            guard = self.locked(&store) => guard?,
+            refusal = self.busy() => return Err(refusal),
+        };
         let has_it = guard.has_fork(newest.sequence) || guard.state().staged.is_some_and(|here| here.tip == newest);
         if !has_it && state.knows_own_points() {
             // The holder may have made a fork that this node has not applied yet.
@@ -129,6 +137,15 @@ impl Kept<'_> {
         self.replicas.record(self.hello.vm, epochs.assignment, &guard);
         drop(guard);
         Ok((store, PassAnswer::Stands { newest, staged }))
+    }
+
+    /// Completes once other work on the store has made progress. A disk that hangs makes none.
+    async fn busy(&self) -> Refusal {
+        let before = self.replicas.beats(self.hello.vm);
+        while self.replicas.beats(self.hello.vm) == before {
+            sleep(BUSY_CHECK).await;
+        }
+        Refusal::new(Class::Unreachable, COPY_BUSY, "the host with the copy is still writing earlier changes")
     }
 
     /// Waits until the committed state makes the stream void, and says why.

@@ -32,6 +32,9 @@ use parking_lot::Mutex;
 /// for this long, leaves the in-sync set before anything is acknowledged without it.
 pub const COPY_PATIENCE: Duration = Duration::from_secs(5);
 
+/// The code by which a copy says that it still works on the last change set, and makes progress.
+const COPY_BUSY: &str = "copy_busy";
+
 /// Nodes whose proposal for an in-sync set is unanswered, and replicas whose copies may not know yet which points to
 /// list.
 #[derive(Clone, Debug, Default)]

@@ -18,7 +18,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{COPY_PATIENCE, Pending};
+use super::{COPY_BUSY, COPY_PATIENCE, Pending};
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::targets::data_target;
@@ -76,7 +76,7 @@ impl Passing {
             let asked = Instant::now();
             let gone = left(self.node.clone(), self.pending.clone(), self.vm, member);
             let opened = async {
-                let mut link = self.open(member, store, asked + COPY_PATIENCE).await?;
+                let mut link = self.open_when_free(member, store).await?;
                 link.send(&PassRequest::Begin(set.clone())).await?;
                 self.pass_date(&mut link, store, set.tip).await?;
                 link.follows = true;
@@ -185,7 +185,7 @@ impl Passing {
         own: Duration,
     ) -> Result<(), Refusal> {
         let tip = log.set.tip;
-        let mut link = self.open(member, store, Instant::now() + COPY_PATIENCE).await?;
+        let mut link = self.open_when_free(member, store).await?;
         if link.newest != Some(tip) && link.staged != Some(tip) {
             link.send(&PassRequest::Begin(ChangeSet { resume_at: 0, ..log.set.clone() })).await?;
             let mut reader = ChangeSetReader::open_sealed(&log.path)?;
@@ -204,6 +204,17 @@ impl Passing {
     async fn pass_date(&self, link: &mut Link, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
         let Some(at) = self.node.state().rewind_span().and(store.date_of(tip)) else { return Ok(()) };
         link.send(&PassRequest::Dated(Form, tip, at)).await
+    }
+
+    /// Opens a stream. A copy applies each change set after the holder, so it gets more time while it reports progress.
+    async fn open_when_free(&self, member: MemberId, store: &ReplicaStore) -> Result<Link, Refusal> {
+        let begun = Instant::now();
+        loop {
+            match self.open(member, store, Instant::now() + COPY_PATIENCE).await {
+                Err(refusal) if refusal.code == COPY_BUSY && begun.elapsed() < APPLY_DEADLINE => store.pulse().beat(),
+                opened => return opened,
+            }
+        }
     }
 
     /// Opens a stream and reads the other node's state. Refuses a node whose state does not match this one's.
@@ -272,7 +283,7 @@ impl Passing {
 /// How long a copy may take to answer if nothing is passed on: a sender may wait meanwhile.
 const TELL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long a copy may take to apply a change set before it is notified again.
+/// How long a copy may take to apply a change set before it is notified again, or the next one goes without it.
 const APPLY_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Link {

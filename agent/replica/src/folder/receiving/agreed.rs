@@ -10,7 +10,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 
 use super::stage::Staging;
-use crate::folder::layout::STAGED;
+use crate::folder::layout::{Pulse, STAGED};
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::{Epochs, ReplicaStore};
 
@@ -42,6 +42,11 @@ impl ReplicaStore {
     pub fn epochs_at(&self, assignment: Epoch) -> Option<Epochs> {
         let seen = self.manifest().senders.last()?;
         Some(Epochs { assignment, cluster: seen.cluster, sender: seen.epoch })
+    }
+
+    /// The progress of long work on this store, of which a waiting sender is notified.
+    pub fn pulse(&self) -> &Pulse {
+        &self.layout().pulse
     }
 
     /// Whether a reader wants nothing new to come just now.
