@@ -97,7 +97,7 @@ fn of_the_cluster() -> Vec<Found> {
 #[rustfmt::skip]
 fn of_what_is_kept() -> Vec<Found> {
     vec![
-        line(PinIgnored, "R4", Replica, "folder::chains::chain_tests::a_pinned_point_stays_and_what_is_newer_waits_with_it", "assertion"),
+        line(PinIgnored, "R4", Replica, "folder::chains::chain_tests::a_pinned_point_stays_and_holds_no_others_back", "assertion"),
         line(WantedPointGoes, "R4", Replica, "folder::receiving::head_tests::a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobody_will", "right: [2, 4]"),
         line(RootNotVerified, "R4", Replica, "folder::receiving::session_tests::a_set_that_does_not_fit_is_refused_and_changes_nothing", "called `Result::unwrap_err()` on an `Ok` value"),
         line(BaseNotCompared, "R4", Replica, "folder::receiving::session_tests::a_set_that_does_not_fit_is_refused_and_changes_nothing", "called `Result::unwrap_err()` on an `Ok` value"),

@@ -70,6 +70,7 @@ mod test_primary;
 
 pub use chains::base;
 pub use chains::chain;
+pub use chains::merging::Merges;
 pub use chains::retention;
 pub use copying::alike;
 pub use copying::alike::Similar;

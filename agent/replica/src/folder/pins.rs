@@ -73,6 +73,19 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
     fn pulse(&self) -> Pulse {
         Pulse::default()
     }
+
+    /// How many bytes are merged at a time. With `None`, each commit does all that is due.
+    fn slice_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Asks for calls of [`ReplicaStore::merge_some`](super::ReplicaStore::merge_some), until nothing is left.
+    fn merge_later(&self) {}
+
+    /// The room that is left to failed-over VMs on a file system of `total` bytes.
+    fn failover_reserve(&self, _total: u64) -> u64 {
+        0
+    }
 }
 
 /// Nobody wants anything.
@@ -100,6 +113,8 @@ struct Held {
     trail_bases: Vec<u64>,
     /// Whether a tick is being made.
     is_replaying: bool,
+    /// How many readers copy the files themselves.
+    copies: u32,
     /// How many readers want nothing new to come.
     freezes: u32,
     /// How often that was ended over their heads: an earlier wish counts no more.
@@ -169,6 +184,22 @@ impl Shared {
         self.wants.rewind()
     }
 
+    pub(super) fn slice_bytes(&self) -> Option<u64> {
+        self.wants.slice_bytes()
+    }
+
+    pub(super) fn merge_later(&self) {
+        self.wants.merge_later();
+    }
+
+    pub(super) fn failover_reserve(&self, total: u64) -> u64 {
+        self.wants.failover_reserve(total)
+    }
+
+    pub(super) fn is_copied(&self) -> bool {
+        self.held().copies > 0
+    }
+
     pub(super) fn has_trail(&self) -> bool {
         !self.held().trail_bases.is_empty()
     }
@@ -227,6 +258,7 @@ pub(super) struct Pin {
     sequences: Vec<u64>,
     /// Nothing new comes, as long as so many thaws there have been.
     freeze: Option<u64>,
+    is_copy: bool,
 }
 
 impl Pin {
@@ -238,7 +270,15 @@ impl Pin {
         held.freezes += u32::from(freeze);
         let freeze = freeze.then_some(held.thaws);
         drop(held);
-        Self { shared: Arc::clone(shared), sequences, freeze }
+        Self { shared: Arc::clone(shared), sequences, freeze, is_copy: false }
+    }
+
+    /// The same for a reader of the files themselves: not even a hidden byte of a base changes.
+    pub(super) fn for_copy(shared: &Arc<Shared>, sequences: Vec<u64>, freeze: bool) -> Self {
+        let mut pin = Self::new(shared, sequences, freeze);
+        shared.held().copies += 1;
+        pin.is_copy = true;
+        pin
     }
 
     pub(super) fn shared(&self) -> &Shared {
@@ -266,6 +306,7 @@ impl Drop for Pin {
                 }
             }
         }
+        held.copies -= u32::from(self.is_copy);
         if self.freeze == Some(held.thaws) {
             held.freezes = held.freezes.saturating_sub(1);
         }

@@ -14,6 +14,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use super::chains::base::Base;
+use super::chains::merging::Merging;
 use super::damage::proofs::Proofs;
 use super::damage::sweep::Sweep;
 use super::failovers::branch::{self, Branches};
@@ -92,6 +93,7 @@ pub struct ReplicaStore {
     pub(super) overtaken: bool,
     pub(super) proofs: Proofs,
     pub(super) sweep: Sweep,
+    pub(super) merging: Merging,
     /// The files of points that a VM has as its images.
     pub(super) overwritten: BTreeSet<String>,
     /// Why the newest content is in doubt, where this store found it so.
@@ -136,6 +138,7 @@ impl ReplicaStore {
             overtaken: false,
             proofs,
             sweep,
+            merging: Merging::default(),
             overwritten: super::overwritten::marked_in(folder),
             doubt: None,
             fault: None,

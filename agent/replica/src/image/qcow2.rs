@@ -23,7 +23,7 @@ pub const MAGIC: [u8; 4] = *b"QFI\xfb";
 /// The most files that are followed from an image to its base: a chain of 25 points and some slack.
 pub const CHAIN_MAX: usize = 64;
 /// The largest first-level table, QEMU's own bound.
-const L1_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const L1_BYTES_MAX: u64 = 32 << 20;
 /// The longest backing name, QEMU's own bound.
 const BACKING_NAME_MAX: usize = 1023;
 /// The most extensions of a header that are read: QEMU writes some hundred bytes.
@@ -33,7 +33,7 @@ const HEADER_V2: u64 = 72;
 const HEADER_V3: u64 = 104;
 const HEADER_BYTES: usize = 112;
 /// Bits of an entry that are the offset of a table or cluster.
-pub(super) const OFFSET_BITS: u64 = 0x00ff_ffff_ffff_fe00;
+pub(crate) const OFFSET_BITS: u64 = 0x00ff_ffff_ffff_fe00;
 /// The extension that names the format of the backing file.
 const BACKING_FORMAT: u64 = 0xe279_2aca;
 /// The unit in which a guest addresses a disk.
@@ -103,11 +103,11 @@ pub fn conversion(path: &Path, format: &str) -> String {
     )
 }
 
-pub(super) fn be32(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn be32(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, |b| u64::from(u32::from_be_bytes(b)))
 }
 
-pub(super) fn be64(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn be64(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
@@ -123,7 +123,7 @@ fn read(file: &File, path: &Path, offset: u64, length: usize) -> Result<Vec<u8>,
 }
 
 /// A table of big-endian words.
-pub(super) fn words(file: &File, path: &Path, offset: u64, bytes: u64) -> Result<Vec<u64>, Refusal> {
+pub(crate) fn words(file: &File, path: &Path, offset: u64, bytes: u64) -> Result<Vec<u64>, Refusal> {
     let table = read(file, path, offset, bytes as usize)?;
     Ok(table.chunks_exact(8).map(|word| be64(word, 0)).collect())
 }
@@ -234,7 +234,7 @@ fn backing_format(file: &File, path: &Path, header: &[u8]) -> Result<Option<Stri
 }
 
 /// The offsets of an image's second-level tables, 0 where there is none. Refuses what lies outside of the file.
-pub(super) fn first_table(file: &File, layer: &Layer) -> Result<Vec<u64>, Refusal> {
+pub(crate) fn first_table(file: &File, layer: &Layer) -> Result<Vec<u64>, Refusal> {
     let (path, (offset, entries)) = (&layer.path, layer.table);
     let per_table = layer.cluster_bytes * (layer.cluster_bytes / layer.entry_bytes());
     if entries * 8 > L1_BYTES_MAX || entries < layer.bytes.div_ceil(per_table) {

@@ -1,18 +1,20 @@
 //! The points and branches of a VM on this node, whether or not the cluster keeps a replica of it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::site::KeptBranch;
 use landfall_proto::model::{HeldPoint, PointName, Replica};
-use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::branch::{Branch, described};
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::{Merges, PointEntry};
 use landfall_replica::image::durable;
 use landfall_store::State;
 
+use super::merging::merge_turn;
 use super::stored::size_of;
 use super::{Exported, Replicas};
 use crate::decide::keep::former::stand_in;
@@ -115,17 +117,21 @@ impl Replicas {
     ) -> Result<(u64, Option<Point>), Refusal> {
         let _reading = self.read(vm);
         let replica = self.history(vm).await?;
-        let mut store = self.store(&replica).await?.lock_owned().await;
+        let shared = self.store(&replica).await?;
+        let mut store = Arc::clone(&shared).lock_owned().await;
         let this = self.clone();
-        blocking(move || {
+        let before = blocking(move || {
             let before = size_of(store.folder());
             let removed = store.remove_points(&points);
             if this.node.state().replicas.contains(&vm) {
                 this.record(vm, replica.epoch, &store);
             }
-            removed.map(|()| (before.saturating_sub(size_of(store.folder())), store.points().pop()))
+            removed.map(|()| before)
         })
-        .await
+        .await?;
+        while merge_turn(Arc::clone(&shared).lock_owned().await).await? == Merges::Unfinished {}
+        let store = shared.lock_owned().await;
+        blocking(move || Ok((before.saturating_sub(size_of(store.folder())), store.points().pop()))).await
     }
 
     /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.

@@ -17,6 +17,7 @@ mod chosen;
 mod forks;
 mod history;
 pub(crate) mod identity;
+mod merging;
 mod registration;
 mod replaying;
 mod scrubbing;
@@ -89,6 +90,7 @@ pub struct Replicas {
     former: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
     pub(crate) sightings: sightings::Sightings,
     spacing: Spacing,
+    backlog: merging::Backlog,
     replays: replaying::Replays,
     shares: shares::Shares,
     pub(crate) chosen: chosen::Chosen,
@@ -128,6 +130,7 @@ impl Replicas {
             former: Arc::default(),
             sightings: sightings::Sightings::default(),
             spacing: Spacing::default(),
+            backlog: merging::Backlog::default(),
             replays: Arc::default(),
             shares: shares::Shares::default(),
             chosen: chosen::Chosen::default(),
@@ -167,7 +170,7 @@ impl Replicas {
     async fn opened(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
-        let wants = Arc::new(Committed::of(&self.node, vm, self.pulse(vm), self.chosen.clone()));
+        let wants = Arc::new(Committed::of(self, vm));
         blocking(move || {
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
             let store = open(&folder, vm, wants.clone())?;

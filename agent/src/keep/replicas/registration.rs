@@ -35,6 +35,7 @@ impl Replicas {
         tokio::select! {
             () = scrubbing.scrub() => {}
             () = mending.mend_all() => {}
+            () = mending.merge_all() => {}
             () = self.keep_registered() => {}
         }
     }

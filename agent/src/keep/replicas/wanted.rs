@@ -10,9 +10,10 @@ use landfall_proto::seam::Clock;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
+use super::Replicas;
 use super::chosen::Chosen;
-use crate::decide::keep::holds;
-use crate::node::Node;
+use super::merging::{Backlog, SLICE_BYTES};
+use crate::decide::keep::{holds, reserve};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 
@@ -30,20 +31,23 @@ pub(super) struct Committed {
     since: Instant,
     pulse: Pulse,
     chosen: Chosen,
+    backlog: Backlog,
     /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
     pub(super) opened_with: OnceLock<u64>,
 }
 
 impl Committed {
-    pub(super) fn of(node: &Node, vm: VmId, pulse: Pulse, chosen: Chosen) -> Self {
+    pub(super) fn of(replicas: &Replicas, vm: VmId) -> Self {
+        let node = &replicas.node;
         Self {
             consensus: node.consensus.clone(),
             clock: Arc::clone(&node.outside.clock),
             vm,
             day_ms: node.config.testing.day_ms(),
             since: node.since,
-            pulse,
-            chosen,
+            pulse: replicas.pulse(vm),
+            chosen: replicas.chosen.clone(),
+            backlog: replicas.backlog.clone(),
             opened_with: OnceLock::new(),
         }
     }
@@ -76,5 +80,17 @@ impl Wants for Committed {
 
     fn pulse(&self) -> Pulse {
         self.pulse.clone()
+    }
+
+    fn slice_bytes(&self) -> Option<u64> {
+        Some(SLICE_BYTES)
+    }
+
+    fn merge_later(&self) {
+        self.backlog.add(self.vm);
+    }
+
+    fn failover_reserve(&self, total: u64) -> u64 {
+        reserve::of(self.consensus.state().settings_values(), total)
     }
 }

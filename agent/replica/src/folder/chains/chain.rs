@@ -18,18 +18,17 @@ use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
-use super::base::Base;
+use super::fold::Budget;
+use super::job::{Job, Outcome};
 use crate::folder::layout::{Layout, is_plain};
 use crate::image::clusters::{Clusters, Place};
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::qcow2;
 use crate::image::source::{Layers, Readable, Stretch};
-use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
+use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 use crate::image::wait::wait;
 
-/// What one copy between files takes.
-const COPY_BYTES: u64 = 1 << 20;
 /// qcow2 counts in sectors: a disk that ends within one is padded with zeroes.
 const SECTOR_BYTES: u64 = 512;
 /// What the first-level table of an overlay takes at most: each reader of a chain holds that of every layer in memory.
@@ -158,6 +157,11 @@ impl Overlay {
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
+    /// Syncs the data that is written so far, so that completing it has little left to do.
+    pub(super) fn sync(&self) -> Result<(), Refusal> {
+        sync_path(&durable::temporary(&self.path))
+    }
+
     /// Completes it: synced, read-only, and named. The folder is for the caller to sync.
     pub fn finish(self) -> Result<(), Refusal> {
         let path = self.path.clone();
@@ -274,79 +278,34 @@ impl OwnClusters {
 /// Brings the clusters of the overlay `overlay` into its base `base`, synced, so that the base shows what the overlay
 /// does. Returns the file that is to take the overlay's name. Repeating it after a crash gives the same.
 pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refusal> {
-    let (base_path, overlay_path) = (layout.path(base), layout.path(overlay));
-    let (below, above) = (qcow2::inspect(&base_path)?, qcow2::inspect(&overlay_path)?);
-    if below.bytes != above.bytes {
-        return rebuild(layout, overlay, above.bytes);
-    }
-    durable::set_read_only(&base_path, false)?;
-    let target = Base::open(&base_path, below.bytes)?;
-    copy_own_clusters(layout, &overlay_path, &target)?;
-    target.sync()?;
-    durable::set_read_only(&base_path, true)?;
-    Ok(base_path)
-}
-
-/// Makes a new base of the content of `overlay`: where its disk grew, the old base has no tables for the new end.
-fn rebuild(layout: &Layout, overlay: &str, bytes: u64) -> Result<PathBuf, Refusal> {
-    let content = PointDisk::open(layout, overlay, bytes)?;
-    let path = layout.path(&format!("{overlay}.base{}", durable::TEMPORARY));
-    create_base(&path, bytes)?;
-    let target = Base::open(&path, bytes)?;
-    copy_range(layout, &content, 0..bytes, &mut |at, data| match data {
-        Copied::Data(data) if !tree::is_zero(data) => target.write(at, data),
-        _ => Ok(()),
-    })?;
-    target.sync()?;
-    durable::set_read_only(&path, true)?;
-    Ok(path)
-}
-
-/// Writes what the overlay has of its own into `target`: its data, and the zeroes that it says explicitly.
-fn copy_own_clusters(layout: &Layout, overlay: &Path, target: &Base) -> Result<(), Refusal> {
-    let (view, own, mut at) = (Layers::open(overlay)?, OwnClusters::open(overlay)?, 0);
-    while at < view.bytes() {
-        let (is_own, until) = own.run_at(at)?;
-        if is_own {
-            copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Copied::Data(data) => target.write(at, data),
-                Copied::Zeroes(length) => target.zero(at, length),
-            })?;
+    let mut job = Job::merge(layout, base, overlay)?;
+    loop {
+        match job.advance(&mut Budget(u64::MAX))? {
+            Outcome::Complete(merged) => return Ok(merged),
+            Outcome::NoRoom(refusal) => return Err(refusal),
+            Outcome::Unfinished => {}
         }
-        at = until;
     }
-    Ok(())
 }
 
-/// A part of a disk that is copied.
-pub(in crate::folder) enum Copied<'a> {
-    Data(&'a [u8]),
-    Zeroes(u64),
-}
-
-/// Hands `range` of `content` to `write` in parts, each with its offset.
-pub(super) fn copy_range(
+/// The files that only one of the chains under `one` and `other` has. Wherever none of them has a cluster, both chains
+/// show the same bytes of the same file. `None` if the chains share no file, or one of those is not of a disk of `bytes`.
+pub(in crate::folder) fn apart(
     layout: &Layout,
-    content: &dyn Readable,
-    range: Range<u64>,
-    write: &mut dyn FnMut(u64, Copied<'_>) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
-    let (mut at, mut buffer) = (range.start, vec![0; COPY_BYTES.min(range.end - range.start) as usize]);
-    while at < range.end {
-        let run = content.run_at(at, range.end - at)?;
-        if run.hole {
-            write(at, Copied::Zeroes(run.length))?;
-        } else {
-            for from in (at..at + run.length).step_by(buffer.len()) {
-                let data = &mut buffer[..COPY_BYTES.min(at + run.length - from) as usize];
-                content.read_at(from, data)?;
-                write(from, Copied::Data(data))?;
-                layout.pulse.beat();
-            }
+    one: &str,
+    other: &str,
+    bytes: u64,
+) -> Result<Option<Vec<String>>, Refusal> {
+    let one = chain(layout, one)?;
+    let Some(other) = chain(layout, other).ok().filter(|other| other.last() == one.last()) else { return Ok(None) };
+    let mut apart = Vec::new();
+    for name in one.iter().chain(&other).filter(|name| !(one.contains(name) && other.contains(name))) {
+        if qcow2::inspect(&layout.path(name))?.bytes != image_bytes(bytes) {
+            return Ok(None);
         }
-        at += run.length;
+        apart.push(name.clone());
     }
-    Ok(())
+    Ok(Some(apart))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::image::durable::TEMPORARY;
 use crate::image::source::Readable;
 use landfall_kit::content::{random_bytes, with_qemu_img};
 
-fn qemu(qemu_img: &Path, args: &[&str]) {
+pub(super) fn qemu(qemu_img: &Path, args: &[&str]) {
     let output = Command::new(qemu_img).args(args).output().unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "qemu-img {args:?}: {text}");
@@ -186,7 +186,7 @@ fn a_grown_disk_keeps_its_older_points_and_its_base_follows_when_they_go() {
 }
 
 #[test]
-fn a_pinned_point_stays_and_what_is_newer_waits_with_it() {
+fn a_pinned_point_stays_and_holds_no_others_back() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -200,7 +200,7 @@ fn a_pinned_point_stays_and_what_is_newer_waits_with_it() {
         primary.write();
         primary.replicate(&mut store).unwrap();
     }
-    assert_eq!(listed(&store), [1, 2, 3, 4, 5]);
+    assert_eq!(listed(&store), [1, 4, 5]);
     pinned.verify(&mut |_| Ok(())).unwrap();
     let other = store.pin(Some(4)).unwrap();
     drop(pinned);

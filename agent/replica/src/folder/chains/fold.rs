@@ -1,76 +1,30 @@
-//! Making one overlay of several that nothing lists: what the change sets between two points leave behind.
+//! Making one overlay of several that follow each other.
 //!
 //! The new overlay shows what the topmost of them did. It is written under a temporary name, synced, and takes that
 //! one's name, so that whatever stands on it goes on to; nothing that exists is ever written into, and a crash leaves
-//! the old files or the new one. Which are folded when is [`folding`]: each byte is written again a few times between
-//! two points, however many change sets there are. What a pin may read is left alone until it is dropped.
+//! the old files or the new one.
 
-use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::{Class, Refusal};
 
-use super::chain::{self, Copied, Overlay, OwnClusters};
-use super::folding;
-use crate::folder::layout::Layout;
-use crate::folder::manifest::{POINTS_MAX, PointEntry};
+use super::chain::{self, Overlay, OwnClusters};
+use crate::folder::layout::{Layout, Pulse};
+use crate::folder::manifest::POINTS_MAX;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
-use crate::image::durable::{self, fault};
+use crate::image::durable;
 use crate::image::source::{Layers, Readable};
 
+/// What one copy between files takes.
+const COPY_BYTES: u64 = 1 << 20;
+/// What a write costs at least: a hard disk seeks for it.
+const WRITE_COST: u64 = 128 << 10;
+/// What a look into the tables costs.
+const LOOK_COST: u64 = 256;
+
 impl ReplicaStore {
-    /// Folds what lies between listed points, as far as it is due and no pin reads it.
-    pub(in crate::folder) fn fold(&mut self) -> Result<(), Refusal> {
-        let newest = self.manifest.newest().map(|point| point.sequence);
-        let mut head: BTreeSet<String> = self.files_of(|point| Some(point.sequence) == newest).collect();
-        // Above the points from before a failover, a chain has no room for overlays that wait to be folded.
-        if self.manifest.points.len() + folding::FOLD_MOST >= POINTS_MAX - 2 {
-            head.clear();
-        }
-        self.fold_between(&head, |sequence| self.shared.is_read(sequence))
-    }
-
-    /// Gives back the room of blocks that a later change set has superseded, for a failover that is about to begin. Only
-    /// a point whose files are open stays as it is.
-    pub fn fold_superseded(&mut self) -> Result<(), Refusal> {
-        if self.applying.is_some() {
-            return Ok(());
-        }
-        self.check_untouched()?;
-        self.fold_between(&BTreeSet::new(), |sequence| self.shared.is_open(sequence))?;
-        self.collect()?;
-        self.record_stamps()
-    }
-
-    /// More change sets are to come above the files `head`, so what is below them is folded only when that is due.
-    fn fold_between(&self, head: &BTreeSet<String>, is_read: impl Fn(u64) -> bool) -> Result<(), Refusal> {
-        let listed: BTreeSet<String> = self.files_of(|_| true).collect();
-        let mut read = BTreeSet::new();
-        for file in self.files_of(|point| is_read(point.sequence)) {
-            read.extend(chain::chain(self.layout(), &file)?);
-        }
-        for file in &listed {
-            let names = chain::chain(self.layout(), file)?;
-            let between =
-                names.iter().skip(1).take_while(|name| !listed.contains(*name) && !read.contains(*name)).count();
-            // A base is never folded: it is what the oldest point is settled into.
-            let between = between.min(names.len().saturating_sub(2));
-            if between == 0 {
-                continue;
-            }
-            if head.contains(file) {
-                let sizes = names[1..=between].iter().map(|name| self.size(name)).collect::<Result<Vec<_>, _>>()?;
-                if let Some(count) = folding::fold(&sizes) {
-                    self.fold_layers(&names[1..=count], &names[1 + count])?;
-                }
-            } else if !read.contains(file) {
-                self.fold_layers(&names[..=between], &names[1 + between])?;
-            }
-        }
-        Ok(())
-    }
-
     /// Refuses where nothing can be built upon the newest point: a chain that cannot be followed, or is too deep.
     pub(in crate::folder) fn check_depth(&self) -> Result<(), Refusal> {
         for disk in self.manifest.newest().iter().flat_map(|point| &point.disks) {
@@ -84,24 +38,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    fn files_of(&self, which: impl Fn(&PointEntry) -> bool) -> impl Iterator<Item = String> {
-        let points = self.manifest.points.iter().filter(|point| which(point));
-        points.flat_map(|point| point.disks.iter().map(|disk| disk.file.clone())).collect::<Vec<_>>().into_iter()
-    }
-
-    fn size(&self, name: &str) -> Result<u64, Refusal> {
-        let path = self.layout().path(name);
-        Ok(std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?.len())
-    }
-
-    /// Replaces `layers`, which follow each other with the topmost first, by one overlay over `below`.
-    fn fold_layers(&self, layers: &[String], below: &str) -> Result<(), Refusal> {
-        let Some(top) = layers.first() else { return Ok(()) };
-        let folded = self.draft_fold(layers, below, &mut |_| Ok(()))?;
-        self.replace_layer(top, &folded)
-    }
-
-    /// Writes that overlay under a temporary name, which it gives. A refusal of `progress` leaves no file.
+    /// Writes one overlay of `layers` over `below`, and returns its temporary name. A refusal of `progress` leaves no file.
     pub(in crate::folder) fn draft_fold(
         &self,
         layers: &[String],
@@ -144,29 +81,108 @@ pub(in crate::folder) fn write_folded(
     patch: Option<&Patch>,
     progress: Progress<'_>,
 ) -> Result<Overlay, Refusal> {
-    let view = Layers::open(&layout.path(&layers[0]))?;
-    let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
-    let overlay = Overlay::create(layout, &layers[0], below, view.bytes())?;
-    let mut at = 0;
-    while at < view.bytes() {
-        if let Some(patch) = patch.filter(|patch| patch.offset == at) {
-            overlay.write(at, &patch.data)?;
-            at = patch.end();
-            continue;
-        }
-        let stop = patch.map(|patch| patch.offset).filter(|start| *start > at);
-        let (mut found, mut until) = (false, stop.unwrap_or(view.bytes()));
-        for layer in &own {
-            let (own, end) = layer.run_at(at)?;
-            (found, until) = (found | own, until.min(end));
-        }
-        if found {
-            chain::copy_range(layout, &view, at..until, &mut |at, stretch| match stretch {
-                Copied::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
-                Copied::Zeroes(length) => overlay.zero(at, length),
-            })?;
-        }
-        at = until.max(at);
+    let mut walk = Walk::open(layout, layers)?;
+    let overlay = Overlay::create(layout, &layers[0], below, walk.end)?;
+    let mut write = |at, stretch: Copied<'_>| match stretch {
+        Copied::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
+        Copied::Zeroes(length) => overlay.zero(at, length),
+    };
+    if let Some(patch) = patch.filter(|patch| patch.offset < walk.end) {
+        let end = std::mem::replace(&mut walk.end, patch.offset);
+        walk.copy(&mut Budget(u64::MAX), &mut write)?;
+        overlay.write(patch.offset, &patch.data)?;
+        walk.at = patch.end();
+        walk.end = end;
     }
+    walk.copy(&mut Budget(u64::MAX), &mut write)?;
     Ok(overlay)
+}
+
+/// How much work is left of a slice, in bytes that could be copied in the same time.
+#[derive(Debug)]
+pub(super) struct Budget(pub(super) u64);
+
+impl Budget {
+    fn spend(&mut self, cost: u64) {
+        self.0 = self.0.saturating_sub(cost);
+    }
+}
+
+/// A part of a disk that is copied.
+pub(super) enum Copied<'a> {
+    Data(&'a [u8]),
+    Zeroes(u64),
+}
+
+/// A way through all that some layers have themselves, which can be interrupted anywhere.
+pub(super) struct Walk {
+    view: Layers,
+    own: Vec<OwnClusters>,
+    pulse: Pulse,
+    /// Where in the disk it goes on.
+    pub(super) at: u64,
+    pub(super) end: u64,
+}
+
+/// A run of the disk that the layers have themselves.
+pub(super) struct OwnRun {
+    pub(super) range: Range<u64>,
+    pub(super) is_zero: bool,
+}
+
+impl Walk {
+    /// Opens `layers`, which follow each other with the topmost first.
+    pub(super) fn open(layout: &Layout, layers: &[String]) -> Result<Self, Refusal> {
+        let view = Layers::open(&layout.path(&layers[0]))?;
+        let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<_, _>>()?;
+        Ok(Self { end: view.bytes(), view, own, pulse: layout.pulse.clone(), at: 0 })
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.at >= self.end
+    }
+
+    /// The next run, unless the disk or `budget` ends before it.
+    pub(super) fn next_run(&mut self, budget: &mut Budget) -> Result<Option<OwnRun>, Refusal> {
+        while !self.is_over() && budget.0 > 0 {
+            let start = self.at;
+            let mut is_own = false;
+            let mut until = self.end;
+            for layer in &self.own {
+                let (own, end) = layer.run_at(start)?;
+                is_own |= own;
+                until = until.min(end);
+                budget.spend(LOOK_COST);
+            }
+            if is_own {
+                let run = self.view.run_at(start, until - start)?;
+                self.at += if run.hole { run.length } else { run.length.min(COPY_BYTES) };
+                return Ok(Some(OwnRun { range: start..self.at, is_zero: run.hole }));
+            }
+            self.at = until;
+        }
+        Ok(None)
+    }
+
+    /// Hands runs to `write`, each with its offset, until the disk or `budget` ends.
+    pub(super) fn copy(
+        &mut self,
+        budget: &mut Budget,
+        write: &mut dyn FnMut(u64, Copied<'_>) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let mut buffer = vec![0; COPY_BYTES as usize];
+        while let Some(OwnRun { range, is_zero }) = self.next_run(budget)? {
+            let length = range.end - range.start;
+            if is_zero {
+                write(range.start, Copied::Zeroes(length))?;
+            } else {
+                let data = &mut buffer[..length as usize];
+                self.view.read_at(range.start, data)?;
+                write(range.start, Copied::Data(data))?;
+            }
+            budget.spend(length.clamp(WRITE_COST, COPY_BYTES));
+            self.pulse.beat();
+        }
+        Ok(())
+    }
 }

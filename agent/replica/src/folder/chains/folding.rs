@@ -1,17 +1,124 @@
-//! How many overlays that no point lists become one, and when: a plain function of their sizes.
+//! Which overlays of a chain become one, and when: plain functions of their sizes.
+//!
+//! Folding keeps a chain short and frees superseded blocks, but writes data again. So a file is folded only into one that
+//! is much larger, and each byte is written a few times however long the chain lives.
+
+use std::ops::Range;
+
+use crate::folder::manifest::POINTS_MAX;
 
 /// Overlays that are folded at a time, at least: fewer would be written again and again.
 const FOLD_LEAST: usize = 4;
 /// Overlays between two points, at most: past it the newest are folded whatever their sizes, so that a chain stays
 /// short.
-pub(super) const FOLD_MOST: usize = 16;
+const FOLD_MOST: usize = 16;
 /// How many are folded then.
 const FOLD_ANYHOW: usize = 8;
+/// From this size on, an overlay waits until it is a small share of what is folded.
+const LARGE_BYTES: u64 = 64 << 20;
+/// One in so many is that share. A thousand equal overlays are then written three times.
+const LARGE_SHARE: u64 = 6;
+/// With more files than this, replication is about to stop, and any fold is better.
+const FILES_URGENT: usize = POINTS_MAX - 8;
+
+/// One overlay of a chain.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Layer {
+    pub(super) bytes: u64,
+    /// A point or another chain needs the file as it is, so it stays even if a file above takes in its data.
+    pub(super) is_needed: bool,
+    /// The file may not be replaced now.
+    pub(super) is_fixed: bool,
+    /// Another merge or fold works on it.
+    pub(super) is_busy: bool,
+    /// What may be written to make one file of it and the unneeded ones below.
+    pub(super) allowance: u64,
+}
+
+/// The overlays of a chain, the topmost first, and what bounds their folds.
+#[derive(Debug)]
+pub(super) struct Stack {
+    pub(super) layers: Vec<Layer>,
+    pub(super) disk_bytes: u64,
+    /// The room for a fold, which then frees at least as much.
+    pub(super) room: u64,
+    /// The room for a fold across needed files, which keeps it.
+    pub(super) lasting_room: u64,
+}
+
+impl Stack {
+    fn total(&self, window: &Range<usize>) -> u64 {
+        self.layers[window.clone()].iter().map(|layer| layer.bytes).sum()
+    }
+
+    fn largest(&self, window: &Range<usize>) -> u64 {
+        self.layers[window.clone()].iter().map(|layer| layer.bytes).max().unwrap_or(0)
+    }
+
+    /// The size of an overlay that has the whole disk, with its tables.
+    fn full_bytes(&self) -> u64 {
+        self.disk_bytes + self.disk_bytes / 64 + (1 << 20)
+    }
+
+    /// The most that folding `window` writes.
+    pub(super) fn cost(&self, window: &Range<usize>) -> u64 {
+        self.total(window).min(self.full_bytes())
+    }
+
+    fn crosses_needed(&self, window: &Range<usize>) -> bool {
+        self.layers[window.start + 1..window.end].iter().any(|layer| layer.is_needed)
+    }
+
+    /// All that can be folded.
+    fn windows(&self) -> impl Iterator<Item = Range<usize>> {
+        let tops = (0..self.layers.len()).filter(|top| !self.layers[*top].is_fixed);
+        let from = |top: usize| {
+            let idle = self.layers[top..].iter().take_while(|layer| !layer.is_busy).count();
+            (2..=idle).map(move |count| top..top + count)
+        };
+        let room = |window: &Range<usize>| if self.crosses_needed(window) { self.lasting_room } else { self.room };
+        tops.flat_map(from).filter(move |window| self.cost(window) <= room(window))
+    }
+
+    /// The longest fold that is worth its cost.
+    pub(super) fn due(&self) -> Option<Range<usize>> {
+        let is_due = |window: &Range<usize>| {
+            let total = self.total(window);
+            // The other half of the room is for change sets and guests.
+            let is_affordable = self.cost(window) <= self.room / 2;
+            let is_half_superseded = total >= 2 * self.full_bytes() && window.len() >= FOLD_LEAST;
+            let pays = total <= self.layers[window.start].allowance
+                || total >= LARGE_SHARE * self.largest(window).max(LARGE_BYTES)
+                || is_half_superseded
+                || self.small_ones_due(window.start) == Some(window.len());
+            self.layers[window.start].allowance == u64::MAX || (pays && is_affordable)
+        };
+        self.windows().filter(|window| !self.crosses_needed(window)).filter(is_due).max_by_key(Range::len)
+    }
+
+    /// How many small overlays from `top` on become one, if that is the first below a needed file.
+    fn small_ones_due(&self, top: usize) -> Option<usize> {
+        self.layers[..top].last().filter(|above| above.is_needed)?;
+        let is_small = |layer: &&Layer| !layer.is_needed && !layer.is_busy && layer.bytes < LARGE_BYTES;
+        fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
+    }
+
+    /// The cheapest fold for a chain that has too many `files`. It must not mainly write one file again: that would
+    /// repeat with each new overlay.
+    pub(super) fn shortening(&self, files: usize) -> Option<Range<usize>> {
+        let is_even = |window: &Range<usize>| 5 * self.largest(window) <= 3 * self.total(window);
+        // Room that stays taken weighs more than a write.
+        let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
+        let even = self.windows().filter(|window| is_even(window) && self.cost(window) <= self.room / 2);
+        let best = even.min_by_key(|window| (window.len() < FOLD_LEAST, price(window)));
+        best.or_else(|| self.windows().filter(|_| files > FILES_URGENT).min_by_key(price))
+    }
+}
 
 /// How many of the newest overlays between two points become one, given the size of each, the newest first. An older
 /// one joins when it is not larger by half than the newer ones together: so each byte moves into an overlay that is
 /// larger by two thirds at least whenever it is written again, or another was written in its place.
-pub fn fold(sizes: &[u64]) -> Option<usize> {
+fn fold(sizes: &[u64]) -> Option<usize> {
     let (mut count, mut together) = (0, 0_u64);
     for size in sizes {
         if count > 0 && *size > together.saturating_add(together / 2) {
@@ -63,6 +170,43 @@ mod tests {
         // The same blocks over and over: an overlay never gets larger than they are.
         let (longest, written) = day(|_| 100, |sum| sum.min(100));
         assert!(longest <= FOLD_LEAST && written < 0.5, "{longest} overlays, {written} times");
+    }
+
+    /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the bytes written for each byte that came.
+    fn series(count: u64, files_most: usize, size: impl Fn(u64) -> u64) -> f64 {
+        let point = Layer { bytes: 4 << 30, is_needed: true, is_fixed: true, ..Layer::default() };
+        let mut stack = Stack { layers: vec![point; 12], disk_bytes: 3 << 40, room: 9 << 40, lasting_room: 4 << 40 };
+        let mut written = 0;
+        for number in 0..count {
+            stack.layers.insert(1, Layer { bytes: size(number), ..Layer::default() });
+            let shortening = |stack: &Stack| stack.shortening(0).filter(|_| stack.layers.len() >= files_most);
+            while let Some(window) = stack.due().or_else(|| shortening(&stack)) {
+                let bytes = stack.cost(&window);
+                written += bytes;
+                stack.layers.splice(window, [Layer { bytes, ..Layer::default() }]);
+            }
+            assert!(stack.layers.len() < files_most, "{stack:?}");
+        }
+        written as f64 / (0..count).map(size).sum::<u64>() as f64
+    }
+
+    #[test]
+    fn large_overlays_are_written_a_few_times_however_many_come() {
+        let backlog = series(1000, 48, |_| 1 << 30);
+        let outage = series(21 * 24, 20, |hour| (1 + hour * 7 % 5) << 30);
+        let quiet = series(500, 20, |hour| if hour == 0 { 500 << 30 } else { 1 << 20 });
+        assert!(backlog <= 3.0 && outage < 5.0 && quiet < 0.2, "{backlog}, {outage} and {quiet} times");
+    }
+
+    #[test]
+    fn no_fold_begins_without_room() {
+        let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
+        let mut stack = Stack { layers, disk_bytes: 1 << 40, room: 12 << 30, lasting_room: 0 };
+        assert_eq!(stack.due(), Some(0..6));
+        stack.room = 3 << 30;
+        assert_eq!([stack.due(), stack.shortening(30), stack.shortening(55)], [None, None, Some(0..2)]);
+        stack.room = 1 << 30;
+        assert_eq!(stack.shortening(55), None);
     }
 
     proptest! {

@@ -3,12 +3,11 @@
 //!
 //! What is left to do after a crash shows in the files: the oldest listed point must be a base without anything below
 //! it. While it is not, the overlay right above the base is merged into it and the base takes the overlay's name, so
-//! that the overlays above stay true. Pinned points are not de-listed; what is newer waits with them.
+//! that the overlays above stay true. A point in use is not de-listed, and holds no others back.
 
 use std::collections::BTreeSet;
 
 use landfall_proto::model::{Hold, HoldReason, PointName};
-use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
 use super::chain;
@@ -27,7 +26,7 @@ const WITH_APART_MAX: usize = 40;
 const CROWDED: usize = 48;
 
 impl ReplicaStore {
-    /// De-lists what is too many, completes merges that were begun, and removes files that nothing refers to.
+    /// De-lists what is too many, merges what is due, and removes files that nothing refers to.
     pub(in crate::folder) fn retain(&mut self) -> Result<(), Refusal> {
         if !self.overwritten.is_empty() {
             return Ok(());
@@ -47,8 +46,7 @@ impl ReplicaStore {
         while let Some(at) = self.next_to_go(keep).or_else(|| self.cancelled_to_go()) {
             self.change_points(|points| drop(points.remove(at)))?;
         }
-        self.reconcile_oldest()?;
-        self.fold()?;
+        self.merge_small()?;
         self.collect()?;
         self.record_stamps()
     }
@@ -108,6 +106,8 @@ impl ReplicaStore {
         }
         self.refuse_overwritten()?;
         self.check_untouched()?;
+        let named = self.manifest.points.iter().filter(|point| is_named(point));
+        self.merging.removed.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
         self.change_points(|points| points.retain(|point| !is_named(point)))?;
         self.retain()
     }
@@ -118,12 +118,13 @@ impl ReplicaStore {
         self.manifest.points.iter().enumerate().filter(move |(_, point)| !asides.contains(&point.sequence))
     }
 
-    /// The place of the oldest point, if more than `keep` are listed and nobody reads it. Retained points do not count:
-    /// what goes above one of them is folded into the next point.
+    /// The place of the oldest point that nobody reads, unless it is one of the newest `keep`. Retained points do not
+    /// count. A long copy reads so many points that newer ones have to go before their time.
     fn next_to_go(&self, keep: usize) -> Option<usize> {
         let counted: Vec<_> = self.of_chain().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
-        let (at, oldest) = counted.first().filter(|_| counted.len() > keep)?;
-        (!self.shared.is_pinned(oldest.sequence)).then_some(*at)
+        let keep = if self.of_chain().count() > WITH_APART_MAX + 2 { keep.min(2) } else { keep };
+        let expired = &counted[..counted.len().saturating_sub(keep)];
+        expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
     /// Takes points off the list that do not stay: those that have a newer one and that nobody reads. What they were
@@ -144,41 +145,10 @@ impl ReplicaStore {
         self.manifest.points = points;
     }
 
-    /// Makes each disk of the oldest listed point a base of its own.
-    fn reconcile_oldest(&mut self) -> Result<(), Refusal> {
-        let Some(oldest) = self.manifest.points.first() else { return Ok(()) };
-        let layout = self.layout();
-        for disk in &oldest.disks {
-            loop {
-                let names = chain::chain(layout, &disk.file)?;
-                let [.., overlay, base] = names.as_slice() else { break };
-                if self.is_fork(base, overlay)? && !planted::is(Bug::ForkMerged) {
-                    break;
-                }
-                let merged = chain::merge(layout, base, overlay)?;
-                let _names = self.shared.renaming();
-                durable::rename(&merged, &layout.path(overlay))?;
-                durable::sync_folder(layout.folder())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether a listed point shows `base` without `overlay`: one that was made of a tick, or that follows a fork.
-    fn is_fork(&self, base: &String, overlay: &String) -> Result<bool, Refusal> {
-        for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
-            let names = chain::chain(self.layout(), &disk.file)?;
-            if names.contains(base) && !names.contains(overlay) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// Removes files of ours that nothing refers to: of de-listed points, and of change sets that were dropped.
     pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
-        wanted.extend(self.overwritten.iter().cloned());
+        wanted.extend(self.overwritten.iter().cloned().chain(self.merging.drafts()));
         for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
             // A chain that cannot be followed says nothing about what it needs: nothing is removed then.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };

@@ -94,12 +94,11 @@ impl Checked {
     }
 
     fn check_disk(&mut self, layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal> {
-        let files = chain::chain(layout, &disk.file)?;
         let before = self.indexed.remove(&disk.target).filter(|before| before.entry.bytes == disk.bytes);
         let damage = match before {
             Some(before) if before.entry.file == disk.file && before.entry.root == disk.root => before.damage,
-            Some(before) => match files.iter().position(|name| *name == before.entry.file) {
-                Some(layers @ 1..) => check_overlays(layout, disk, &before, &files[..layers])?,
+            Some(before) => match chain::apart(layout, &disk.file, &before.entry.file, disk.bytes)? {
+                Some(layers) if !layers.is_empty() => check_overlays(layout, disk, &before, &layers)?,
                 _ => check_whole(layout, disk)?,
             },
             None => check_whole(layout, disk)?,
@@ -153,12 +152,12 @@ fn write_leaves(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     durable::set_read_only(&path, true)
 }
 
-/// Checks the overlays `above` what was read as `before`, and brings the disk's index to them.
+/// Checks the overlays that set `disk` `apart` from what was read as `before`, and brings its index up to date.
 fn check_overlays(
     layout: &Layout,
     disk: &DiskEntry,
     before: &IndexedDisk,
-    above: &[String],
+    apart: &[String],
 ) -> Result<Vec<Damage>, Refusal> {
     let (leaves, earlier) = (sound_leaves(layout, disk), sound_leaves(layout, &before.entry));
     let index = HashIndex::open_writable(&layout.index(&disk.target))?;
@@ -167,7 +166,7 @@ fn check_overlays(
     };
     index.set_root(None)?;
     let content = PointDisk::open(layout, &disk.file, disk.bytes)?;
-    let mut own = above.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
+    let mut own = apart.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
     let (mut now, mut then) = (leaves.hashes_from(0)?, earlier.hashes_from(0)?);
     let (mut damage, mut buffer) = (Vec::new(), vec![0; LEAF_BYTES as usize]);
     let mut leaf = 0;

@@ -2,7 +2,7 @@
 //!
 //! The listing is one moment's: the manifest as it was then, and the files that its points need, which are pinned until
 //! the source is dropped. While they are pinned no file of the listing changes: overlays are written once, and nothing
-//! is merged into a base whose point is listed. A source that is made while an earlier one exists lists every file of
+//! is merged into a base. A source that is made while an earlier one exists lists every file of
 //! that one as it was. New points are taken meanwhile, up to [`POINTS_MAX`](crate::folder::manifest::POINTS_MAX) with those
 //! that are pinned; with `freeze` none are. A piece may be shorter than what was asked for: the rest of it is zero, so
 //! that the holes of a sparse file cost no bytes on the wire.
@@ -55,10 +55,10 @@ impl ReplicaStore {
             return Err(Refusal::not_found("point", "newest").remedy("wait until the primary has sent the first point"));
         }
         self.check_untouched()?;
-        // Merges that are due come first.
+        // Small merges come first. Large ones wait for the copy.
         self.retain()?;
         let sequences = self.manifest().points.iter().map(|point| point.sequence).collect();
-        let pin = Pin::new(&self.shared, sequences, freeze);
+        let pin = Pin::for_copy(&self.shared, sequences, freeze);
         let mut names = BTreeSet::new();
         for disk in self.manifest().points.iter().flat_map(|point| &point.disks) {
             names.extend(chain::chain(self.layout(), &disk.file)?);

@@ -29,6 +29,7 @@ pub fn marked_in(folder: &Path) -> BTreeSet<String> {
 impl ReplicaStore {
     /// Records that a VM has the file `name` of this replica as its image.
     pub fn mark_overwritten(&mut self, name: &str) -> Result<(), Refusal> {
+        self.merging.abandon();
         if self.overwritten.insert(name.to_owned()) || !marked_in(self.folder()).contains(name) {
             let names: Vec<&str> = self.overwritten.iter().map(String::as_str).collect();
             durable::replace(&self.layout().path(MARK), names.join("\n").as_bytes())?;

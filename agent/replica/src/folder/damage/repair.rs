@@ -213,6 +213,7 @@ impl ReplicaStore {
             self.proofs.save(&layout)?;
             tracing::warn!(vm = %self.manifest.vm, file = entry.file, "an overlay that cannot be opened is created \
             anew");
+            self.merging.abandon();
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
             self.replace_layer(&entry.file, &file)?;
             lost.push(whole);
@@ -280,6 +281,7 @@ impl ReplicaStore {
 
     /// Puts `patch` into the topmost of `names`, a chain down to its base.
     fn write_repaired(&mut self, names: &[String], bytes: u64, patch: &Patch) -> Result<(), Refusal> {
+        self.merging.abandon();
         let layout = self.layout();
         let path = layout.path(&names[0]);
         let Some(below) = names.get(1) else {

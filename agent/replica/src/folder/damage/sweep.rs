@@ -141,15 +141,15 @@ fn matches(
             HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
         index.stored(own.start, own.end - own.start).map(|stored| (index, stored))
     };
-    let ((index, wanted), files) = (hashes(entry)?, chain::chain(layout, &entry.file)?);
+    let (index, wanted) = hashes(entry)?;
     let mut is_own = vec![true; wanted.len()];
     if let Some(below) = below
-        && let Some(layers) = files.iter().position(|name| *name == below.file)
+        && let Some(layers) = chain::apart(layout, &entry.file, &below.file, entry.bytes)?
         && let Ok((_, before)) = hashes(below)
     {
         // By the hashes as well: damaged tables may have lost a cluster.
         is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
-        for name in &files[..layers] {
+        for name in &layers {
             mark_clusters(&OwnClusters::open(&layout.path(name))?, &own, &mut is_own)?;
         }
     }

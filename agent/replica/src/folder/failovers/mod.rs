@@ -7,7 +7,7 @@ mod fork;
 pub(super) mod moving_in;
 pub mod old_images;
 pub mod run;
-mod shortening;
+pub(super) mod shortening;
 
 #[cfg(test)]
 mod outage_tests;

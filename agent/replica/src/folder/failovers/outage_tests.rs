@@ -41,6 +41,7 @@ struct Committed {
 struct Site {
     committed: Mutex<Committed>,
     rewind: Duration,
+    level: Mutex<Level>,
 }
 
 impl Wants for Site {
@@ -59,6 +60,10 @@ impl Wants for Site {
 
     fn rewind(&self) -> Option<Duration> {
         Some(self.rewind)
+    }
+
+    fn level(&self) -> Level {
+        *self.level.lock()
     }
 }
 
@@ -83,7 +88,11 @@ impl Outage {
     fn new(seed: u64, rewind_seconds: u64, recovery_points: u8) -> Self {
         let root = tempfile::tempdir().unwrap();
         let vm = Primary::new(&root.path().join("scratch"), &[512 * 781, 512 * 128], seed);
-        let site = Arc::new(Site { committed: Mutex::default(), rewind: Duration::from_secs(rewind_seconds) });
+        let site = Arc::new(Site {
+            committed: Mutex::default(),
+            rewind: Duration::from_secs(rewind_seconds),
+            level: Mutex::new(Level::OWN),
+        });
         let mut store = ReplicaStore::open_wanted(&root.path().join("replica"), VM, site.clone()).unwrap();
         store.set_recovery_points(recovery_points).unwrap();
         Self { root, vm, store, site, now: 0, below: BTreeMap::new(), open: None, earlier: Vec::new() }
@@ -105,6 +114,13 @@ impl Outage {
             self.store.commit().unwrap();
             assert_eq!(self.store.fault(), None);
         }
+    }
+
+    /// Cycles before an upgrade, which leave a long chain.
+    fn old_cycles(&mut self, count: usize) {
+        *self.site.level.lock() = Level(5);
+        self.cycles(count);
+        *self.site.level.lock() = Level::OWN;
     }
 
     fn reopen(&mut self) {
@@ -245,7 +261,7 @@ fn history(seed: u64, recovery_points: Range<u8>) {
     let mut random = StdRng::seed_from_u64(seed);
     let cycles = 3 + usize::from(recovery_points.start);
     let mut outage = Outage::new(seed, [0, 8, 3600][seed as usize % 3], random.random_range(recovery_points));
-    outage.cycles(cycles);
+    outage.old_cycles(cycles);
     if outage.depth(outage.vm.sequence) > FILES_MOST {
         outage.start_from(outage.vm.sequence - seed % 3, None);
     }
@@ -284,8 +300,10 @@ fn after_any_outage_of_a_replica_with_a_long_chain_every_point_is_what_was_sent(
 #[test]
 fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
     let mut outage = Outage::new(1, 0, 24);
-    outage.cycles(26);
+    outage.old_cycles(26);
+    let reader = outage.store.pin(None).unwrap();
     let mut interrupted = outage.store.copy_source(false).unwrap();
+    drop(reader);
     assert_eq!(outage.depth(26), 25);
     drop(outage.shortened_run(26, None));
     assert_eq!(interrupted.read("manifest", 0, 1).unwrap_err().code, "not_listed");
@@ -304,7 +322,7 @@ fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
 
     outage.end_run();
     while listed(&outage.store)[0] <= 26 {
-        outage.cycles(1);
+        outage.old_cycles(1);
         outage.check();
     }
     let points = listed(&outage.store);
@@ -314,7 +332,7 @@ fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
 #[test]
 fn a_run_that_has_ended_stops_the_shortening_and_leaves_no_file() {
     let mut outage = Outage::new(1, 0, 24);
-    outage.cycles(25);
+    outage.old_cycles(25);
     let run = outage.run(25);
     let before = outage.usage().files;
     let mut copy = outage.store.copy_source(false).unwrap();
@@ -327,17 +345,9 @@ fn a_run_that_has_ended_stops_the_shortening_and_leaves_no_file() {
 
 #[test]
 fn no_chain_is_shortened_while_a_host_has_an_older_version() {
-    #[derive(Debug)]
-    struct Older;
-    impl Wants for Older {
-        fn level(&self) -> Level {
-            Level(5)
-        }
-    }
     let mut outage = Outage::new(1, 0, 24);
+    *outage.site.level.lock() = Level(5);
     outage.cycles(25);
-    outage.store = ReplicaStore::open(&outage.root.path().join("none"), VM).unwrap();
-    outage.store = ReplicaStore::open_wanted(&outage.root.path().join("replica"), VM, Arc::new(Older)).unwrap();
     let run = outage.run(25);
     outage.store.shorten_below(&run, &mut |_| Ok(())).unwrap();
     assert_eq!(outage.depth(25), 25);

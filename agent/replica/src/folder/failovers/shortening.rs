@@ -1,19 +1,21 @@
 //! Keeps the chain below a run's overlay short enough for libvirt. Everything blocks.
 //!
+//! Folds keep chains that short all the time. This is for one that they have not reached, as right after an upgrade.
+//!
 //! The file of the run's point is written anew, with the data of the overlays below it, and is then based on a lower file.
 //! It shows the same disk as before. The points in between keep their files, as those beside a fork do.
 
 use landfall_proto::{Class, Refusal};
 
-use super::run::RunFolder;
+use super::run::{RunFolder, run_name};
 use crate::folder::chains::chain;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
-use crate::image::durable::free_bytes;
+use crate::image::room;
 
 /// The most files below a run's overlay. A libvirt with json-c's default limit, such as 11.3, reads QEMU's description of
 /// 25 files. The overlay takes one of them, a backup job one, and a snapshot of the operator's may take another.
-pub(super) const FILES_MOST: usize = 22;
+pub(in crate::folder) const FILES_MOST: usize = 22;
 
 impl RunFolder {
     /// Whether [`ReplicaStore::shorten_below`] may have something to do. It needs no lock of the store.
@@ -43,7 +45,9 @@ impl ReplicaStore {
         }
         self.refuse_overwritten()?;
         self.check_untouched()?;
-        let spared = free_bytes(self.folder())? / 2;
+        self.merging.abandon();
+        self.shared.merge_later();
+        let spared = room::available(self.folder())? / 2;
         let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free(spared));
         let shortened = long.iter().try_for_each(|names| {
             let (folded, below) = names.split_at(names.len() + 1 - FILES_MOST);
@@ -56,8 +60,14 @@ impl ReplicaStore {
         if self.applying.is_some() { Ok(()) } else { self.collect() }
     }
 
+    /// Whether a run stands on a point, and its VM has yet to open the files.
+    pub(in crate::folder) fn is_starting(&self) -> bool {
+        let mut standing = self.runs.iter().filter(|(_, held)| held.pin.is_some());
+        standing.any(|(id, held)| !self.layout().path(&run_name(*id, held.test)).join("started").exists())
+    }
+
     fn require_free(&self, spared: u64) -> Result<(), Refusal> {
-        if free_bytes(self.folder())? >= spared {
+        if room::available(self.folder())? >= spared {
             return Ok(());
         }
         let message = format!("that takes more than half of the {} MiB that are free", (2 * spared) >> 20);

@@ -1,0 +1,197 @@
+//! Which merge or fold is due in a replica's folder. It follows from the files alone, so a crash loses no plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use landfall_proto::Refusal;
+use landfall_proto::planted::{self, Bug};
+
+use super::chain;
+use super::folding::{Layer, Stack};
+use super::job::Job;
+use crate::folder::failovers::shortening::FILES_MOST;
+use crate::folder::manifest::PointEntry;
+use crate::folder::store::ReplicaStore;
+use crate::image::durable::fault;
+use crate::image::room;
+
+/// The files that a listed point should have at most. Two more may come while a fold is under way, and a failover still
+/// has nothing to copy.
+const POINT_FILES: usize = FILES_MOST - 2;
+/// The same for content from which no VM can start.
+const UNLISTED_FILES: usize = 48;
+/// What may be written to give a point one file: twice its changes, within these bounds.
+const ALLOWANCE: Range<u64> = 4 << 20..16 << 30;
+
+/// The files that show one disk of one point.
+struct Chain {
+    /// The topmost first.
+    names: Vec<String>,
+    disk_bytes: u64,
+    files_most: usize,
+    is_oldest: bool,
+}
+
+/// All chains of a replica at one moment.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The newest point's first.
+    chains: Vec<Chain>,
+    layers: BTreeMap<String, Layer>,
+}
+
+/// What folds are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Routine,
+    /// A failover that is about to begin needs room. Only the files that are open stay as they are.
+    Room,
+}
+
+impl Survey {
+    /// Whether a point needs the file `name`.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.layers.contains_key(name)
+    }
+
+    /// Whether the file `name` may not be replaced now.
+    pub(super) fn is_fixed(&self, name: &str) -> bool {
+        self.layers.get(name).is_some_and(|layer| layer.is_fixed)
+    }
+
+    /// Whether a point shows `base` without `overlay`: one that was made of a tick, follows a fork, or skips files.
+    pub(super) fn is_fork(&self, base: &String, overlay: &String) -> bool {
+        let forks = |chain: &Chain| chain.names.contains(base) && !chain.names.contains(overlay);
+        self.chains.iter().any(forks) && !planted::is(Bug::ForkMerged)
+    }
+
+    fn layer(&mut self, name: &str) -> &mut Layer {
+        self.layers.entry(name.to_owned()).or_default()
+    }
+
+    /// Marks the files on which several others are based.
+    fn mark_forks(&mut self) {
+        let links: BTreeSet<&[String]> = self.chains.iter().flat_map(|chain| chain.names.windows(2)).collect();
+        let mut seen = BTreeSet::new();
+        for link in links.into_iter().filter(|link| !seen.insert(&link[1])) {
+            self.layers.entry(link[1].clone()).or_default().is_needed = true;
+        }
+    }
+}
+
+impl ReplicaStore {
+    /// All content whose files must stay, oldest first.
+    fn tops(&self) -> Vec<&PointEntry> {
+        self.manifest.points.iter().collect()
+    }
+
+    pub(super) fn survey(&self, purpose: Purpose) -> Result<Survey, Refusal> {
+        let mut survey = Survey::default();
+        let tops = self.tops();
+        for (place, point) in tops.iter().enumerate().rev() {
+            let is_listed = self.manifest.point(point.sequence).is_some();
+            let is_read = match purpose {
+                Purpose::Routine => is_listed && self.shared.is_read(point.sequence),
+                Purpose::Room => !is_listed || self.shared.is_open(point.sequence),
+            };
+            let allowance = match purpose {
+                Purpose::Room => u64::MAX,
+                // The next change set may take the newest point off the list.
+                Purpose::Routine if place + 1 == tops.len() => 0,
+                Purpose::Routine => point.bytes.saturating_mul(2).clamp(ALLOWANCE.start, ALLOWANCE.end),
+            };
+            for disk in &point.disks {
+                let names = chain::chain(self.layout(), &disk.file)?;
+                for name in &names {
+                    let layer = survey.layer(name);
+                    layer.is_fixed |= is_read;
+                    layer.is_needed |= is_read;
+                }
+                let top = survey.layer(&disk.file);
+                top.is_needed = true;
+                top.allowance = top.allowance.max(allowance);
+                let files_most = if is_listed { POINT_FILES } else { UNLISTED_FILES };
+                survey.chains.push(Chain { names, disk_bytes: disk.bytes, files_most, is_oldest: place == 0 });
+            }
+        }
+        survey.mark_forks();
+        for (name, layer) in &mut survey.layers {
+            let path = self.layout().path(name);
+            layer.bytes = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?.len();
+        }
+        Ok(survey)
+    }
+
+    /// Begins the next merge that makes a disk of the oldest point a base of its own.
+    pub(super) fn next_merge(&self, survey: &Survey) -> Result<Option<Job>, Refusal> {
+        let is_taken = |name| self.merging.jobs.iter().any(|job| job.layers.contains(name));
+        for chain in survey.chains.iter().filter(|chain| chain.is_oldest) {
+            if let [.., overlay, base] = chain.names.as_slice()
+                && !is_taken(overlay)
+                && !survey.is_fork(base, overlay)
+            {
+                return Job::merge(self.layout(), base, overlay).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Begins the next fold that is due, and that writes at most `most` bytes.
+    pub(super) fn next_fold(&self, survey: &Survey, most: u64) -> Result<Option<Job>, Refusal> {
+        let balance = room::balance(self.folder())?;
+        let room = balance.available().min(most);
+        let lasting = balance.leaving(self.shared.failover_reserve(balance.total)) / 2;
+        let lasting_room = if self.shared.may_skip_points() { lasting.min(most) } else { 0 };
+        let stack = |chain: &Chain| Stack {
+            layers: self.overlays(survey, chain),
+            disk_bytes: chain.disk_bytes,
+            room,
+            lasting_room,
+        };
+        let begin = |chain: &Chain, stack: &Stack, window: Range<usize>| {
+            Job::fold(self.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
+        };
+        // What lies below the oldest point is about to be merged, and would only be written once more.
+        let is_merging = |chain: &&Chain| {
+            chain.is_oldest && self.merging.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.below))
+        };
+        let merging: BTreeSet<&String> =
+            survey.chains.iter().filter(is_merging).flat_map(|chain| &chain.names).collect();
+        for chain in &survey.chains {
+            let mut stack = stack(chain);
+            stack.layers.truncate(chain.names.iter().take_while(|name| !merging.contains(name)).count());
+            if let Some(window) = stack.due() {
+                return begin(chain, &stack, window).map(Some);
+            }
+        }
+        for chain in &survey.chains {
+            let folds = self.merging.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
+            let going: usize = folds.map(|job| job.layers.len() - 1).sum();
+            let files = chain.names.len();
+            let stack = stack(chain);
+            if (files > chain.files_most + going || files > UNLISTED_FILES)
+                && let Some(window) = stack.shortening(files)
+            {
+                return begin(chain, &stack, window).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The layers of `chain` without its base, which is never folded.
+    fn overlays(&self, survey: &Survey, chain: &Chain) -> Vec<Layer> {
+        let mut layers: Vec<Layer> = Vec::new();
+        for name in &chain.names[..chain.names.len() - 1] {
+            let mut layer = survey.layers.get(name).copied().unwrap_or_default();
+            layer.is_busy = self.merging.jobs.iter().any(|job| job.layers.contains(name) || job.below == *name);
+            if !layer.is_needed
+                && self.merging.removed.contains(name)
+                && let Some(above) = layers.iter_mut().rfind(|above| above.is_needed)
+            {
+                above.allowance = u64::MAX;
+            }
+            layers.push(layer);
+        }
+        layers
+    }
+}

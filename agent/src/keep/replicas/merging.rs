@@ -1,0 +1,95 @@
+//! Merges old recovery points in the background, a slice at a time. Failovers and change sets get the store in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_replica::folder::{Merges, ReplicaStore};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Replicas;
+use crate::node::blocking::blocking;
+
+/// What is merged between two syncs: half a second of a hard disk, far less than a holder waits for its second copy.
+pub(super) const SLICE_BYTES: u64 = 32 << 20;
+/// For how long further slices are begun before the store is released.
+const TURN: Duration = Duration::from_millis(250);
+/// How long a replica whose store is in use holds up the others.
+const STORE_DEADLINE: Duration = Duration::from_secs(2);
+/// The pause before merges that wait are tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The same after a failure, since the merge then begins anew.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+
+/// The replicas that have asked for merges. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Backlog {
+    vms: Arc<Mutex<BTreeSet<VmId>>>,
+    added: Arc<Notify>,
+}
+
+impl Backlog {
+    pub(super) fn add(&self, vm: VmId) {
+        self.vms.lock().insert(vm);
+        self.added.notify_one();
+    }
+}
+
+impl Replicas {
+    /// Gives each replica of the backlog its turn, one at a time. Never ends.
+    pub(super) async fn merge_all(&self) {
+        let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
+        let mut reported = BTreeSet::new();
+        loop {
+            let added = std::mem::take(&mut *self.backlog.vms.lock());
+            for vm in added {
+                due.entry(vm).or_insert_with(Instant::now);
+            }
+            let Some((&vm, &at)) = due.iter().min_by_key(|(_, at)| **at) else {
+                self.backlog.added.notified().await;
+                continue;
+            };
+            if at > Instant::now() {
+                drop(tokio::time::timeout_at(at, self.backlog.added.notified()).await);
+                continue;
+            }
+            let left = self.merge_if_free(vm).await;
+            if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &left
+                && reported.insert(vm)
+            {
+                let message = format!("old recovery points of {vm} cannot be merged: {}", refusal.message);
+                self.node.events.record(Happening::warning("merge_delayed", message).vm(vm).node(&self.node.name));
+            }
+            match left {
+                Ok(Merges::Done) => {
+                    reported.remove(&vm);
+                    due.remove(&vm)
+                }
+                Ok(Merges::Unfinished) => due.insert(vm, Instant::now()),
+                Ok(_) => due.insert(vm, Instant::now() + RETRY_PAUSE),
+                Err(_) => due.insert(vm, Instant::now() + FAILURE_PAUSE),
+            };
+        }
+    }
+
+    async fn merge_if_free(&self, vm: VmId) -> Result<Merges, Refusal> {
+        let Some(store) = self.open.lock().await.get(&vm).cloned() else { return Ok(Merges::Done) };
+        let Ok(store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(Merges::Waiting) };
+        merge_turn(store).await
+    }
+}
+
+/// Merges for one turn. If more is left, it then leaves the store and the disk to others for as long.
+pub(super) async fn merge_turn(mut store: OwnedMutexGuard<ReplicaStore>) -> Result<Merges, Refusal> {
+    let begun = Instant::now();
+    let left = blocking(move || store.merge_some(&|| begun.elapsed() < TURN)).await?;
+    if left == Merges::Unfinished {
+        sleep(begun.elapsed().min(RETRY_PAUSE)).await;
+    }
+    Ok(left)
+}
