@@ -10,6 +10,7 @@
 
 mod content;
 mod copying;
+mod growth;
 mod matrix;
 mod replica;
 mod store;

@@ -1,7 +1,7 @@
 //! The base of a chain: a qcow2 file whose tables are all preallocated.
 //!
 //! It is written past the image library, at the places where the tables say that the clusters are, so that no table is
-//! ever written twice. Everything blocks.
+//! ever written twice. A disk that grows gets new ones (`growth`). Everything blocks.
 
 use std::fs::File;
 use std::io;
