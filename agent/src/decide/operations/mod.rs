@@ -5,6 +5,7 @@ pub mod causes;
 pub mod doctor;
 pub mod notice;
 pub mod notice_text;
+pub mod old_tests;
 pub mod rotation_findings;
 pub mod silence;
 pub mod storage_name;
