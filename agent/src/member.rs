@@ -203,6 +203,7 @@ impl Membership {
             sightings: Default::default(),
             heard: Default::default(),
             runs: Arc::default(),
+            exports: Default::default(),
             tasks: tasks.tasks(),
             since: Instant::now(),
         };

@@ -12,7 +12,7 @@ use crate::site::{sites, until};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, quick, run_images};
 
 /// A VM with the disks vda and vdb, whose guest writes nothing.
-fn make(home: &Node, name: &str) -> PathBuf {
+pub fn make(home: &Node, name: &str) -> PathBuf {
     let vm = VmFolder::new(name).disk("vda", 16 << 20, 1).disk("vdb", 1 << 20, 2);
     let folder = vm.command(["/bin/sleep", "86400"]).create_in(&home.vm_path()).unwrap();
     is_running(home, name, true);
@@ -23,7 +23,7 @@ fn is_running(node: &Node, vm: &str, runs: bool) {
     until(node, &["vm", "show", vm], "the VM's state", |shown| (shown["vm_state"] == "running") == runs);
 }
 
-fn protect(home: &Node) {
+pub fn protect(home: &Node) {
     until(home, &["site", "status"], "their sizes", |site| {
         site["unprotected"].as_array().unwrap().iter().all(|vm| vm["fault"].is_null())
     });

@@ -56,13 +56,16 @@ pub(super) struct Session<'a> {
     console: &'a mut Console,
     /// A route that is polled while a person waits, and the progress line for its answer.
     watched: Option<(String, ProgressLine)>,
+    /// Where a person finds the progress after Ctrl-C.
+    progress_hint: &'static str,
 }
 
 type ProgressLine = fn(&Answer) -> Option<String>;
 
 impl<'a> Session<'a> {
     pub(super) fn new(client: Client, format: Format, console: &'a mut Console) -> Self {
-        Self { client, format, console, watched: None }
+        let progress_hint = "`landfall vm list` and `landfall event tail` show its progress";
+        Self { client, format, console, watched: None, progress_hint }
     }
 
     /// The client of the agent.
@@ -131,6 +134,20 @@ impl<'a> Session<'a> {
         self.send(method, path, body, patience, doing).await
     }
 
+    /// Requests an export or a seed, which has no time limit unless `wait` gives one.
+    pub(super) async fn ask_for_export<B: Serialize>(
+        &mut self,
+        path: &str,
+        body: &B,
+        wait: Option<WaitSeconds>,
+        doing: &str,
+    ) -> Result<Answer, Ended> {
+        let patience = wait.map_or(Patience::Endless, |wait| Patience::Waiting(wait.duration()));
+        let client = self.client.clone();
+        self.progress_hint = "`landfall vm exports VM` shows its progress, and stops it with --stop";
+        Ok(self.wait_for(client.send(Method::POST, path, Some(body), patience), true, doing).await??)
+    }
+
     async fn send<B: Serialize>(
         &mut self,
         method: Method,
@@ -166,10 +183,7 @@ impl<'a> Session<'a> {
             self.console.progress("");
         }
         done.ok_or_else(|| {
-            self.console.hint(
-                "You have only stopped waiting: the agent continues. `landfall vm list` and `landfall event tail` \
-                show its progress.",
-            );
+            self.console.hint(&format!("You have only stopped waiting: the agent continues. {}.", self.progress_hint));
             Ended::Exit(INTERRUPTED)
         })
     }

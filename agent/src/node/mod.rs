@@ -9,6 +9,7 @@ pub mod changes;
 pub mod confirm;
 pub mod disk_formats;
 pub mod exclusion;
+pub mod exports;
 pub mod gate;
 pub(crate) mod half_written;
 pub mod heard;
@@ -120,6 +121,8 @@ pub struct Node {
     pub heard: heard::Heard,
     /// The step and fault of each failover that this node has a part in.
     pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
+    /// Its exports and seeds under way.
+    pub exports: exports::Exports,
     /// Its background tasks. They end when this node leaves the cluster or begins anew.
     pub tasks: Tasks,
     /// When it started; its periodic ticks count from then.

@@ -15,6 +15,7 @@ use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
 use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
+use landfall_api::shapes::seed::VmExports;
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
@@ -215,6 +216,14 @@ impl SiteOperations for Agent {
 
     async fn branch_export(&self, vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
         crate::vms::actions::branches::export(&self.parts()?, &vm, request).await
+    }
+
+    async fn vm_exports(&self, vm: VmSelector) -> Result<VmExports, Refusal> {
+        crate::vms::actions::exports::list(&self.parts()?, &vm, false).await
+    }
+
+    async fn vm_exports_stop(&self, vm: VmSelector) -> Result<VmExports, Refusal> {
+        crate::vms::actions::exports::list(&self.parts()?, &vm, true).await
     }
 
     async fn vm_trail(&self, vm: VmSelector) -> Result<TrailStatus, Refusal> {

@@ -5,50 +5,36 @@
 //!   DIR/seed         what they are: written last, so that a folder without it is no seed
 //! ```
 //!
-//! The disks are copied while the VM runs; then it stands still for a scan, as for every change set, and what has
-//! changed since is written over. What is imported is no recovery point: the first session compares it, and sends what
-//! differs.
+//! What is imported is no recovery point: the first session compares it, and sends what differs.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+mod writing;
+
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
-use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
-use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::send::busy::BusyWait;
-use crate::send::record::Record;
-use crate::send::slices::{Origin, open_at};
-use crate::send::written::set_mark;
+use crate::node::exports::{self, Export};
 use landfall_api::events::Happening;
 use landfall_api::shapes::hex::RootHex;
 use landfall_replica::folder::local::Local;
-use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::{Baseline, HashIndex, IndexFolder, Readable, Source, scan, scan_ranges};
-use landfall_vm::faults::fault_beside_encrypted;
-use landfall_vm::instant::{Asked, Instant, View};
-use landfall_vm::service::{Image, ImageFormat, VmRole, fault_beside_untracked};
-use landfall_vm::standstill::Standstill;
+use landfall_replica::image::durable::fault;
+use landfall_replica::image::{Readable, Source};
+use landfall_vm::service::{Image, ImageFormat};
 
 /// The file that describes a seed.
 const NOTE: &str = "seed";
-/// Where the hashes are until the seed is complete.
-const INDEXES: &str = "seed.indexes";
 const TITLE: &str = "landfall-seed 1 ";
 /// The longest note that is read: 128 disks take a tenth of it.
 const NOTE_MAX: u64 = 1 << 20;
-/// The zeroes for one write over a range that became zero.
-static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The description of a seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,12 +108,10 @@ fn image_path(folder: &Path, target: &DiskTarget) -> PathBuf {
 
 /// Writes a seed of a VM of this node, or takes one for a replica that this node receives.
 pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, import: bool) -> Result<Seed, Refusal> {
-    if !folder.is_absolute() {
-        return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
-    }
+    let to = folder.clone();
     let done = match import {
-        true => take(node, replicas, vm, folder).await,
-        false => write(node, vm, folder).await,
+        true => exports::run(node, vm, "vm seed import", &folder, |export| take(node, replicas, vm, to, export)).await,
+        false => exports::run(node, vm, "vm seed export", &folder, |export| writing::write(node, vm, to, export)).await,
     };
     let seed = done?;
     let what = if import { "is imported, and will be compared with the VM's disks" } else { "is written" };
@@ -137,165 +121,13 @@ pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, i
     Ok(seed)
 }
 
-async fn write(node: &Node, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> {
-    let service = node.vms.service()?;
-    let report = node.vms.vm(vm).filter(|report| report.role == VmRole::Primary).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "not_found", format!("{} does not have VM {vm}", node.name))
-            .field("vm")
-            .remedy("run the command at the primary's site, while the VM service runs there")
-    })?;
-    let sent = node.state().primaries.share(&vm);
-    let excluded = sent.as_ref().map_or(&[][..], |sent| &sent.excluded);
-    let fault = fault_beside_encrypted(report.fault.clone(), excluded, sent.as_ref().map(|sent| &sent.vm));
-    if let Some(fault) = fault_beside_untracked(fault, excluded) {
-        return Err(fault);
-    }
-    let (disks, clock) = (report.vm.disks.clone(), Arc::clone(&node.outside.clock));
-    let writing = Arc::new(Writing { folder, disks: disks.clone(), clock });
-    let (first, mut origins) = (Arc::clone(&writing), Vec::new());
-    for disk in &disks {
-        origins.push(Origin::of(node, &report, disk, BusyWait::default()).await?);
-    }
-    let sender = node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string());
-    let record = blocking(move || Ok(Record::load(&sender, UnixMillis::default()).0)).await?;
-    let since = set_mark(node, vm, &disks, record.acknowledged.map(|newest| newest.tip)).await?.since;
-    blocking(move || first.begin(&origins)).await?;
-    let frozen = Standstill::begin(service, vm, &disks, Asked::since(since)).await;
-    let finished = match frozen {
-        Ok((standstill, Instant { frozen, views, .. })) => {
-            let taken_at = node.outside.clock.wall();
-            let (second, images) = (Arc::clone(&writing), frozen.images);
-            let scanned = blocking(move || second.bring_up(&images, &views)).await;
-            let is_whole = super::written::refuse_torn(node, vm, frozen.method, std::time::Duration::ZERO).await;
-            let ended = standstill.end().await;
-            is_whole.and(scanned).and_then(|disks| ended.map(|_| (taken_at, disks)))
-        }
-        Err(refusal) => Err(refusal),
-    };
-    let name = report.vm.name.to_string();
-    blocking(move || match finished {
-        Ok((taken_at, disks)) => writing.finish(Seed { vm, name, taken_at, disks }).inspect_err(|_| writing.clear()),
-        Err(refusal) => {
-            writing.clear();
-            Err(refusal)
-        }
-    })
-    .await
-}
-
-/// A seed that is being written.
-struct Writing {
+async fn take(
+    node: &Node,
+    replicas: &Replicas,
+    vm: VmId,
     folder: PathBuf,
-    disks: Vec<DiskSpec>,
-    clock: Arc<dyn Clock>,
-}
-
-impl Writing {
-    fn indexes(&self) -> Result<IndexFolder, Refusal> {
-        IndexFolder::open(&self.folder.join(INDEXES))
-    }
-
-    /// The name of an image until it is complete.
-    fn unfinished(&self, target: &DiskTarget) -> PathBuf {
-        durable::temporary(&image_path(&self.folder, target))
-    }
-
-    /// Copies the disks as they are while the VM runs. Refuses to replace anything.
-    fn begin(&self, origins: &[Origin]) -> Result<(), Refusal> {
-        fs::create_dir_all(&self.folder).map_err(|error| fault("create", &self.folder, &error))?;
-        let files = self.disks.iter().map(|disk| image_path(&self.folder, &disk.target));
-        if let Some(there) = files.chain([self.folder.join(NOTE)]).find(|file| file.exists()) {
-            let message = format!("{} already exists", quoted(&there.to_string_lossy()));
-            return Err(Refusal::new(Class::Refused, "file_exists", message)
-                .field("dir")
-                .remedy("write the seed into another folder, or move the file away"));
-        }
-        let copied = self.disks.iter().zip(origins).try_for_each(|(disk, origin)| self.copy(disk, origin));
-        if copied.is_err() {
-            self.clear();
-        }
-        copied
-    }
-
-    fn copy(&self, disk: &DiskSpec, origin: &Origin) -> Result<(), Refusal> {
-        let path = self.unfinished(&disk.target);
-        let file = durable::create(&path)?;
-        file.set_len(disk.bytes).map_err(|error| fault("write", &path, &error))?;
-        let (content, writer) = (origin.open()?, self.indexes()?.begin(&disk.target, disk.bytes)?);
-        let mut put = |extent: Extent| put(&file, &extent).map_err(|error| fault("write", &path, &error));
-        scan(&content, 0, Baseline::Zeroes, writer, self.clock.as_ref(), &mut put)?;
-        content.close();
-        Ok(())
-    }
-
-    /// Brings the images to the instant at which the VM stands still.
-    fn bring_up(&self, images: &[Image], views: &[View]) -> Result<Vec<SeedDisk>, Refusal> {
-        let indexes = self.indexes()?;
-        let bring = |disk: &DiskSpec| {
-            let first = indexes.fuzzy_path(&disk.target);
-            let gone = || fault("read", &first, &std::io::Error::other("it is gone"));
-            let index = HashIndex::open(&first)?.ok_or_else(gone)?;
-            let path = self.unfinished(&disk.target);
-            let file = File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?;
-            let content = open_at(images, views, disk)?;
-            let mut put = |extent: Extent| put(&file, &extent).map_err(|error| fault("write", &path, &error));
-            let root = match content.changed()? {
-                Some(ranges) => {
-                    let mut update = indexes.begin_update(&disk.target, &index)?;
-                    scan_ranges(&content, 0, &ranges, &mut update, &mut put)?;
-                    update.finish()?
-                }
-                None => {
-                    let writer = indexes.begin(&disk.target, disk.bytes)?;
-                    scan(&content, 0, Baseline::Index(&index), writer, self.clock.as_ref(), &mut put)?.root
-                }
-            };
-            Ok(SeedDisk { target: disk.target.clone(), bytes: disk.bytes, root: root.into() })
-        };
-        self.disks.iter().map(bring).collect()
-    }
-
-    /// Gives the images their names, and the folder its note.
-    fn finish(&self, seed: Seed) -> Result<Seed, Refusal> {
-        for disk in &self.disks {
-            let path = self.unfinished(&disk.target);
-            let file = File::open(&path).map_err(|error| fault("open", &path, &error))?;
-            durable::sync(&file, &path)?;
-        }
-        for disk in &self.disks {
-            durable::rename(&self.unfinished(&disk.target), &image_path(&self.folder, &disk.target))?;
-        }
-        self.clear();
-        durable::sync_folder(&self.folder)?;
-        durable::replace(&self.folder.join(NOTE), &seed.encode()?)?;
-        Ok(seed)
-    }
-
-    /// Removes an incomplete seed. Whatever remains is replaced by the next export into this folder.
-    fn clear(&self) {
-        let _ = fs::remove_dir_all(self.folder.join(INDEXES));
-        for disk in &self.disks {
-            let _ = durable::remove(&self.unfinished(&disk.target));
-        }
-    }
-}
-
-fn put(file: &File, extent: &Extent) -> std::io::Result<()> {
-    match &extent.content {
-        Content::Data(data, _) => file.write_all_at(data, extent.offset),
-        Content::Zero(length) => {
-            let (mut at, end) = (extent.offset, extent.offset + length);
-            while at < end {
-                let now = (end - at).min(ZEROES.len() as u64);
-                file.write_all_at(&ZEROES[..now as usize], at)?;
-                at += now;
-            }
-            Ok(())
-        }
-    }
-}
-
-async fn take(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf) -> Result<Seed, Refusal> {
+    export: Arc<Export>,
+) -> Result<Seed, Refusal> {
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
         Refusal::new(Class::NotFound, "no_replica", format!("{} does not receive a replica of {vm}", node.name))
@@ -316,7 +148,8 @@ async fn take(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf) -> Re
             .zip(&seed.disks)
             .map(|((spec, source), disk)| ((spec.clone(), source as &dyn Readable), disk.root.0))
             .collect();
-        store.take_seed(&disks, clock.as_ref(), &mut |_| Ok(()))?;
+        export.begin(wanted.iter().map(|disk| disk.bytes).sum(), store.folder())?;
+        store.take_seed(&disks, clock.as_ref(), &mut |bytes| export.reach(bytes))?;
         Ok(seed)
     })
     .await

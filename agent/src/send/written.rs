@@ -109,7 +109,7 @@ pub(super) async fn set_mark(
     Ok(Written { since: Some(end_marked(node, standstill, newest).await?), direct, ..Written::default() })
 }
 
-async fn end_marked(node: &Node, standstill: Standstill, newest: Option<Tip>) -> Result<Mark, Refusal> {
+pub(super) async fn end_marked(node: &Node, standstill: Standstill, newest: Option<Tip>) -> Result<Mark, Refusal> {
     let mut number = Root([0; 32]);
     node.outside.random.fill(&mut number.0);
     standstill.end_as(Mark(number), mark_of(newest)).await?;

@@ -58,6 +58,8 @@ pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<Mem
             let replicas = parts.replicas.clone();
             MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
         }
+        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, parts.node.exports.figures(vm)),
+        MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, parts.node.exports.stop(vm)),
         MemberRequest::Steps(_) => MemberAnswer::Steps(Form, steps::list(&parts.node).await),
         MemberRequest::Connection(_, vm, verb) => {
             MemberAnswer::Connection(Form, connecting::here(parts, vm, verb).await?)

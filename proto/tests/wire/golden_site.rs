@@ -8,8 +8,8 @@ use landfall_proto::message::rewind::{
 };
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::message::site::{
-    ConnectionNews, ConnectionVerb, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer, MemberRequest,
-    RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
+    ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer,
+    MemberRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
@@ -236,7 +236,7 @@ fn site_answers() -> [SiteAnswer; 4] {
     ]
 }
 
-fn job_requests() -> [MemberRequest; 20] {
+fn job_requests() -> [MemberRequest; 22] {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     [
         MemberRequest::Signs(vec![vm()]),
@@ -259,10 +259,12 @@ fn job_requests() -> [MemberRequest; 20] {
         MemberRequest::Rewind(Form, vm(), RewindRequest::Label(label())),
         MemberRequest::Departure(Form, vm(), run().peer),
         MemberRequest::Arrival(Form, load(), run().peer),
+        MemberRequest::Exports(Form, vm()),
+        MemberRequest::StopExports(Form, vm()),
     ]
 }
 
-fn job_answers() -> [MemberAnswer; 16] {
+fn job_answers() -> [MemberAnswer; 17] {
     let signs = Signs {
         step: "running".into(),
         fault: Some(refusal()),
@@ -296,6 +298,16 @@ fn job_answers() -> [MemberAnswer; 16] {
         MemberAnswer::Rewind(Form, listing()),
         MemberAnswer::Departure(Form, load(), needs()),
         MemberAnswer::Arrival(Form, needs()),
+        MemberAnswer::Exports(
+            Form,
+            vec![ExportFigures {
+                command: "point export".into(),
+                folder: "/srv/back".into(),
+                started_at: UnixMillis(35),
+                done_bytes: 4096,
+                total_bytes: 8192,
+            }],
+        ),
     ]
 }
 

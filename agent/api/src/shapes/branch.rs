@@ -42,7 +42,7 @@ pub struct BranchExport {
     pub branch: String,
     /// The folder, absolute. It is created; an image that exists there is never overwritten.
     pub dir: PathBuf,
-    /// How long to wait for another node.
+    /// Wait at most this long; the work then continues. By default the wait has no limit.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }

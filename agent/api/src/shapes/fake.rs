@@ -210,6 +210,7 @@ answers! { fake, asked;
     BranchExported => read(&json!({"branch": asked[1]["branch"], "node": "r1", "files": []}));
     PointStatus => samples::point();
     Vec<PointHolds> => Vec::new();
+    VmExports => Self { uuid: samples::vm(), exports: Vec::new(), silent: Vec::new() };
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
     TrailStatus => read(&json!({
         "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []

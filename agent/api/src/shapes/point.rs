@@ -163,7 +163,7 @@ pub struct PointExport {
     pub point: Option<u64>,
     /// The folder, absolute. It is created; an image that exists there is never overwritten.
     pub dir: PathBuf,
-    /// Give up after this long; without it the export takes as long as it takes.
+    /// Wait at most this long; the work then continues. By default the wait has no limit.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }

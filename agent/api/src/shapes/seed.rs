@@ -29,7 +29,7 @@ pub struct SeedRequest {
     /// The folder, absolute, on the node that has the VM or receives its replica. An export makes it, and overwrites
     /// nothing.
     pub dir: PathBuf,
-    /// Give up after this long; without it it takes as long as it takes.
+    /// Wait at most this long; the work then continues. By default the wait has no limit.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
@@ -48,4 +48,34 @@ pub struct Seeded {
     pub taken_at: Utc,
     /// The images, in the order of the VM's disks.
     pub files: Vec<ExportedFile>,
+}
+
+/// The answer to `vm exports`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VmExports {
+    /// The VM.
+    pub uuid: VmId,
+    /// Its exports and seeds that are under way, or were until this request stopped them.
+    pub exports: Vec<ExportStatus>,
+    /// The nodes that did not answer, or have a version before 0.5.0.
+    pub silent: Vec<NodeName>,
+}
+
+/// An export or a seed that is under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ExportStatus {
+    /// The node that has its folder.
+    pub node: NodeName,
+    /// The command that has begun it, such as `vm seed import`.
+    pub command: String,
+    /// The folder.
+    pub dir: PathBuf,
+    /// When it began.
+    pub started_at: Utc,
+    /// How far it has got in the disks, holes included.
+    pub done_bytes: u64,
+    /// The sizes of the disks together; 0 until they are known.
+    pub total_bytes: u64,
 }

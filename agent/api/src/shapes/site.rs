@@ -19,6 +19,7 @@ use super::readiness::SiteOverview;
 use super::restart::{LostHost, Restart, RestartedVm};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
+use super::seed::VmExports;
 use super::table::site_operations;
 use super::vm::{RecoveryPoints, VmSelector};
 use super::{Caller, Utc};

@@ -297,6 +297,12 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/branches/export" => "point export --branch"
         call branch_export(path vm: VmSelector, body request: BranchExport)
             -> Result<BranchExported, Refusal> { Err(not_supported()) }
+        /// The exports and seeds of a VM that are under way at this site.
+        GET "/v1/vms/{vm}/exports" => "vm exports"
+        call vm_exports(path vm: VmSelector) -> Result<VmExports, Refusal> { Err(not_supported()) }
+        /// Stops them. Their unfinished files are removed.
+        DELETE "/v1/vms/{vm}/exports" => "vm exports --stop"
+        call vm_exports_stop(path vm: VmSelector) -> Result<VmExports, Refusal> { Err(not_supported()) }
         /// Removes recovery points.
         POST "/v1/vms/{vm}/points/remove" => "point remove"
         call point_remove(path vm: VmSelector, body request: PointRemove)

@@ -8,6 +8,7 @@ pub(super) mod config;
 pub(super) mod config_new;
 pub(super) mod doctor;
 pub(super) mod event;
+mod exports;
 pub(super) mod failover;
 mod failover_text;
 mod failover_waits;

@@ -93,7 +93,8 @@ pub(crate) enum Verb {
 
 async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Session<'_>) -> Result<(), Ended> {
     let path = route(&["vms", &vm.to_string(), "branches", "export"]);
-    let answer = session.ask_to_end(Method::POST, &path, Some(&request), request.wait_seconds, "exporting").await?;
+    super::exports::watch(vm, session);
+    let answer = session.ask_for_export(&path, &request, request.wait_seconds, "exporting").await?;
     if !session.prints_tables() {
         return Ok(session.console().data(&answer.line())?);
     }
@@ -112,8 +113,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::Export { vm, point, timeout, dir, .. } => {
             let path = route(&["vms", &vm.to_string(), "points", "export"]);
             let point = point.number(&vm, session).await?;
+            super::exports::watch(&vm, session);
             let request = PointExport { point, dir: folder(&dir)?, wait_seconds: timeout };
-            let answer = session.ask_to_end(Method::POST, &path, Some(&request), timeout, "exporting").await?;
+            let answer = session.ask_for_export(&path, &request, timeout, "exporting").await?;
             session.report(&answer, |PointExported { point, node, files, .. }| {
                 let at = node.map_or_else(String::new, |node| format!(" on {node}"));
                 let files = files.iter().map(|file| format!("{} ({})", file.path.display(), bytes(file.bytes)));

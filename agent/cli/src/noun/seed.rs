@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 
 use crate::amount::{bytes, folder, timeout};
 use crate::session::{Ended, Session};
@@ -44,7 +43,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     };
     let path = route(&["vms", &given.vm.to_string(), "seed"]);
     let request = SeedRequest { action, dir: folder(&given.dir)?, wait_seconds: given.timeout };
-    let answer = session.ask_to_end(Method::POST, &path, Some(&request), given.timeout, doing).await?;
+    super::exports::watch(&given.vm, session);
+    let answer = session.ask_for_export(&path, &request, given.timeout, doing).await?;
     session.report(&answer, |Seeded { uuid, node, taken_at, .. }| {
         let (name, vm) = (&given.vm, vm_argument(&given.vm, uuid));
         match action {

@@ -182,6 +182,8 @@ pub(crate) enum Verb {
     /// Carries the first copy on a portable disk instead of sending it over the network.
     #[command(subcommand)]
     Seed(super::seed::Verb),
+    /// Shows the progress of the VM's exports and seeds at this site, or stops them.
+    Exports(super::exports::Arguments),
 }
 
 pub(super) fn frequency(text: &str) -> Result<Frequency, Refusal> {
@@ -282,6 +284,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         Verb::ResetStatistics { vm } => {
             change(session, Method::DELETE, &at(&vm, &["statistics"]), "the statistics are reset").await
         }
+        Verb::Exports(given) => super::exports::run(given, session).await,
         Verb::Seed(verb) => super::seed::run(verb, session).await,
     }
 }

@@ -234,7 +234,7 @@ impl HashIndex {
     }
 
     /// Its file.
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 

@@ -1,6 +1,7 @@
 //! The branches that are kept on this node: removing one, exporting one, and starting from one.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
@@ -13,6 +14,7 @@ use landfall_replica::folder::closing::Host;
 use crate::failover::running::ending::{host, uses};
 use crate::keep::replicas::Replicas;
 use crate::node::blocking::blocking;
+use crate::node::exports::{self, Export};
 
 impl Replicas {
     pub(in crate::failover) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
@@ -38,12 +40,16 @@ impl Replicas {
 
     /// Writes the disks of a branch as raw images into `folder`, and returns their paths.
     pub async fn export_branch(&self, vm: VmId, id: PromotionId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
-        if !folder.is_absolute() {
-            return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
-        }
         let _reading = self.read(vm);
         let (branch, _, host) = self.branch_at_rest(vm, id).await?;
-        let files = blocking(move || branch.export(host.own_disks, &folder)).await?;
+        let to = folder.clone();
+        let write = |export: Arc<Export>| {
+            blocking(move || {
+                export.begin(branch.disks(host.own_disks)?.iter().map(|disk| disk.bytes).sum(), &to)?;
+                branch.export_with(host.own_disks, &to, &mut |bytes| export.reach(bytes))
+            })
+        };
+        let files = exports::run(&self.node, vm, "point export --branch", &folder, write).await?;
         Ok(files.iter().map(|file| file.to_string_lossy().into_owned()).collect())
     }
 

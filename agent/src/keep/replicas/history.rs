@@ -11,7 +11,6 @@ use landfall_proto::model::{HeldPoint, PointName, Replica};
 use landfall_replica::folder::branch::{Branch, described};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Merges, PointEntry};
-use landfall_replica::image::durable;
 use landfall_store::State;
 
 use super::merging::merge_turn;
@@ -20,6 +19,7 @@ use super::{Exported, Replicas};
 use crate::decide::keep::former::stand_in;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
+use crate::node::exports::{self, Export};
 
 impl Replicas {
     /// The folder that the replica of `vm` has or would have at each storage location.
@@ -136,16 +136,26 @@ impl Replicas {
 
     /// Writes the disks of a point as raw images into `folder`, which is made if it is missing.
     pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<Exported, Refusal> {
-        if !folder.is_absolute() {
-            return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
-        }
+        exports::run(&self.node, vm, "point export", &folder, |export| {
+            self.write_point(vm, point, folder.clone(), export)
+        })
+        .await
+    }
+
+    async fn write_point(
+        &self,
+        vm: VmId,
+        point: Option<u64>,
+        folder: PathBuf,
+        export: Arc<Export>,
+    ) -> Result<Exported, Refusal> {
         let reading = self.read(vm);
         let store = self.store(&self.history(vm).await?).await?;
         let pinned = store.lock().await.pin(point)?;
         blocking(move || {
-            std::fs::create_dir_all(&folder).map_err(|error| durable::fault("create", &folder, &error))?;
-            pinned.export(&folder, &mut |_| Ok(()))?;
             let entry = pinned.entry();
+            export.begin(entry.disks.iter().map(|disk| disk.bytes).sum(), &folder)?;
+            pinned.export(&folder, &mut |bytes| export.reach(bytes))?;
             let files = entry.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root)).collect();
             drop(reading);
             Ok(Exported { point: entry.sequence, files })

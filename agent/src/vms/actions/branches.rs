@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
@@ -13,7 +12,8 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use super::discarding::{named, unknown};
-use super::points::{self, EXPORT_DEADLINE, resolve_any};
+use super::exports::{self, ENDLESS};
+use super::points::{self, resolve_any};
 use crate::node::answers::mismatched;
 use crate::node::question;
 use crate::vms::parts::Parts;
@@ -41,17 +41,18 @@ async fn find(parts: &Parts, vm: VmId, branch: &str) -> Result<Kept, Refusal> {
 pub async fn export(parts: &Parts, vm: &VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
     let vm = resolve_any(parts, vm).await?;
     let Kept { id, member, status } = find(parts, vm, &request.branch).await?;
-    let files = if member == parts.node.me {
-        parts.replicas.export_branch(vm, id, request.dir).await?
-    } else {
-        let asked =
-            question::member(MemberRequest::ExportBranch(Form, vm, id, request.dir.to_string_lossy().into_owned()));
-        let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
-        match asked.ask_member(&parts.node, member, deadline, "node_unreachable").await? {
-            MemberAnswer::Notes(_, files) => files,
-            _ => return Err(mismatched(status.node.as_str())),
+    let BranchExport { dir, wait_seconds, .. } = request;
+    let write = |parts: Parts| async move {
+        if member == parts.node.me {
+            return parts.replicas.export_branch(vm, id, dir).await;
+        }
+        let asked = question::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
+        match asked.ask_member(&parts.node, member, ENDLESS, "node_unreachable").await? {
+            MemberAnswer::Notes(_, files) => Ok(files),
+            _ => Err(mismatched("the host with the branch")),
         }
     };
+    let files = exports::outcome(parts, vm, wait_seconds, write).await?;
     Ok(BranchExported { branch: status.branch, node: status.node, files: files.into_iter().map(Into::into).collect() })
 }
 

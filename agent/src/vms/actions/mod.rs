@@ -4,6 +4,7 @@ pub(crate) mod adjusting;
 pub(crate) mod branches;
 pub(crate) mod cancelling;
 pub(crate) mod discarding;
+pub(crate) mod exports;
 pub(crate) mod failover;
 pub(crate) mod network;
 pub(crate) mod old_copy;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState};
 use landfall_proto::{Class, Refusal};
-use tokio::time::timeout;
 
+use super::exports::{self, ENDLESS};
 use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
@@ -19,10 +19,9 @@ use landfall_api::shapes::point::{
     ByteRange, DiskDifference, ExportedFile, PointDiff, PointDifference, PointExport, PointExported, PointStatus,
 };
 use landfall_api::shapes::vm::VmSelector;
-use landfall_api::shapes::wait::WaitSeconds;
 
-/// How long the export of a point may take by default: a terabyte at 100 MB/s.
-pub(super) const EXPORT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
+/// How long another host may take to compare or create points: a terabyte at 100 MB/s.
+pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
 pub async fn list(parts: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
@@ -171,14 +170,14 @@ async fn export_at(
         request.dir.to_str().map(str::to_owned).ok_or_else(|| {
             Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")
         })?;
-    let deadline = request.wait_seconds.map_or(EXPORT_DEADLINE, WaitSeconds::duration);
-
-    let files = if member == node.me {
-        let exported = timeout(deadline, parts.replicas.export(id, Some(point.sequence), request.dir.clone()));
-        exported.await.map_err(|_| slow_export())??.files
-    } else {
-        question::export(id, point.sequence, folder).ask_member(node, member, deadline, "holder_unreachable").await?
+    let sequence = point.sequence;
+    let write = |parts: Parts| async move {
+        if member == parts.node.me {
+            return Ok(parts.replicas.export(id, Some(sequence), folder.into()).await?.files);
+        }
+        question::export(id, sequence, folder).ask_member(&parts.node, member, ENDLESS, "holder_unreachable").await
     };
+    let files = exports::outcome(parts, id, request.wait_seconds, write).await?;
     let files = files
         .into_iter()
         .filter_map(|(target, bytes, root)| {
@@ -212,7 +211,7 @@ pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<
         parts.replicas.difference(id, from, to, limit).await?
     } else {
         let question = question::difference(id, from, to, limit);
-        question.ask_member(node, member, EXPORT_DEADLINE, "holder_unreachable").await?
+        question.ask_member(node, member, POINT_DEADLINE, "holder_unreachable").await?
     };
     let shown = |disk: control::DiskDifference| {
         let ranges = disk.ranges.into_iter().map(|(offset, bytes)| ByteRange { offset, bytes }).collect();
@@ -221,8 +220,4 @@ pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<
         Some(DiskDifference { target, from_bytes, to_bytes, differing_bytes, ranges, left_out })
     };
     Ok(PointDifference { uuid: id, from, to, disks: disks.into_iter().filter_map(shown).collect() })
-}
-
-fn slow_export() -> Refusal {
-    Refusal::new(Class::Failed, "timed_out", "the export was not finished in time").field("wait_seconds")
 }

@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_room_for_label;
 
-use super::points::{EXPORT_DEADLINE, resolve_any};
+use super::points::{POINT_DEADLINE, resolve_any};
 use crate::decide::keep::dating::{self, name_of};
 use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
 use crate::node::answers::mismatched;
@@ -101,7 +101,7 @@ pub(crate) async fn ask(
         return Box::pin(here(parts, vm, asked)).await;
     }
     let deadline = match asked {
-        RewindRequest::Create(..) => EXPORT_DEADLINE,
+        RewindRequest::Create(..) => POINT_DEADLINE,
         RewindRequest::Plan(_) => PLAN_DEADLINE,
         _ => rewind::DEADLINE / 2,
     };

@@ -1,11 +1,9 @@
 //! `vm seed`: at the node that has the VM, or receives its replica.
 
-use std::time::Duration;
-
-use landfall_proto::id::{MemberId, Root, UnixMillis, VmId};
+use landfall_proto::id::{MemberId, Root, VmId};
 use landfall_proto::{Class, Refusal};
-use tokio::time::timeout;
 
+use super::exports::{self, ENDLESS};
 use crate::node::question;
 use crate::send::seed;
 use crate::vms::parts::Parts;
@@ -13,10 +11,6 @@ use crate::vms::status::census::{census, name, resolve};
 use landfall_api::shapes::point::ExportedFile;
 use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_api::shapes::wait::WaitSeconds;
-
-/// How long a seed may take by default: a terabyte at 100 MB/s.
-const SEED_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// Writes or takes a seed.
 pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
@@ -27,8 +21,14 @@ pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Resul
     let folder = request.dir.to_str().map(str::to_owned);
     let folder = folder
         .ok_or_else(|| Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8"))?;
-    let deadline = request.wait_seconds.map_or(SEED_DEADLINE, WaitSeconds::duration);
-    let (taken_at, files) = done(parts, member, id, folder, import, deadline).await?;
+    let copy = |parts: Parts| async move {
+        if member == parts.node.me {
+            let seed = seed::here(&parts.node, &parts.replicas, id, folder.into(), import).await?;
+            return Ok((seed.taken_at, seed.files()));
+        }
+        question::seed(id, folder, import).ask_member(&parts.node, member, ENDLESS, "node_unreachable").await
+    };
+    let (taken_at, files) = exports::outcome(parts, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
         let path = request.dir.join(format!("{target}.raw"));
         Some(ExportedFile { target: target.parse().ok()?, path, bytes, root: root.into() })
@@ -36,27 +36,6 @@ pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Resul
     let files = files.into_iter().filter_map(file).collect();
     let node = name(&node.state(), member);
     Ok(Seeded { uuid: id, action: request.action, node, taken_at: taken_at.into(), files })
-}
-
-type Files = Vec<(String, u64, Root)>;
-
-async fn done(
-    parts: &Parts,
-    member: MemberId,
-    vm: VmId,
-    folder: String,
-    import: bool,
-    deadline: Duration,
-) -> Result<(UnixMillis, Files), Refusal> {
-    let node = &parts.node;
-    if member == node.me {
-        let seeded = timeout(deadline, seed::here(node, &parts.replicas, vm, folder.into(), import)).await;
-        let seed = seeded.map_err(|_| {
-            Refusal::new(Class::Failed, "timed_out", "the seed was not finished in time").field("wait_seconds")
-        })??;
-        return Ok((seed.taken_at, seed.files()));
-    }
-    question::seed(vm, folder, import).ask_member(node, member, deadline, "node_unreachable").await
 }
 
 /// The node that receives the replica.

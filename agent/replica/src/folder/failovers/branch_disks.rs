@@ -57,12 +57,26 @@ impl Branch {
 
     /// Writes one raw image a disk into `folder`, and returns them. Refuses to replace a file.
     pub fn export(&self, own_disks: &[&str], folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+        self.export_with(own_disks, folder, &mut |_| Ok(()))
+    }
+
+    /// The same, with its `progress` through all disks.
+    pub fn export_with(
+        &self,
+        own_disks: &[&str],
+        folder: &Path,
+        progress: Progress<'_>,
+    ) -> Result<Vec<PathBuf>, Refusal> {
         let disks = self.disks(own_disks)?;
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let files: Vec<PathBuf> = disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
         refuse_existing(&files)?;
-        let mut all = disks.iter().zip(&files);
-        let written = all.try_for_each(|(disk, file)| copy_as_raw(disk, &durable::temporary(file), &mut |_| Ok(())));
+        let mut before = 0;
+        let written = disks.iter().zip(&files).try_for_each(|(disk, file)| {
+            copy_as_raw(disk, &durable::temporary(file), &mut |at| progress(before + at))?;
+            before += disk.bytes;
+            progress(before)
+        });
         if written.is_err() {
             files.iter().for_each(|file| _ = durable::remove(&durable::temporary(file)));
         }

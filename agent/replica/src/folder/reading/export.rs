@@ -100,6 +100,8 @@ impl PinnedPoint {
             self.entry.disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
         refuse_existing(&files)?;
         let written = self.write_all(&files, progress).and_then(|report| {
+            // It may have been stopped during the last sync.
+            progress(report.bytes)?;
             for file in &files {
                 durable::rename(&durable::temporary(file), file)?;
             }

@@ -1,0 +1,73 @@
+//! `landfall vm exports`, and the progress line of an export or a seed.
+
+use clap::Args;
+use hyper::Method;
+use landfall_api::client::{Answer, route};
+use landfall_api::shapes::seed::{ExportStatus, VmExports};
+use landfall_api::shapes::vm::VmSelector;
+
+use crate::amount::bytes;
+use crate::session::{Ended, Session};
+use crate::style::Style;
+use crate::summary::Summary;
+use crate::table::{Table, ToText};
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// The VM's name, its UUID, or the first 8 digits of that.
+    vm: VmSelector,
+    /// Stops them, and removes their unfinished files.
+    #[arg(long)]
+    stop: bool,
+}
+
+fn path(vm: &VmSelector) -> String {
+    route(&["vms", &vm.to_string(), "exports"])
+}
+
+pub(super) async fn run(Arguments { vm, stop }: Arguments, session: &mut Session<'_>) -> Result<(), Ended> {
+    let method = if stop { Method::DELETE } else { Method::GET };
+    let answer = session.ask(method, &path(&vm), None::<&()>, None, "asking the hosts").await?;
+    session.report(&answer, |all: VmExports| {
+        let title = match all.exports.len() {
+            0 => format!("No export or seed of {vm} was found under way."),
+            _ if stop => "Stopped:".to_owned(),
+            _ => "Under way:".to_owned(),
+        };
+        let line = |one: &ExportStatus| format!("{}, in {} on {}", progress(one), one.dir.display(), one.node);
+        Summary::of(title).each("  ", all.exports.iter().map(line)).each("", silent(&all))
+    })
+}
+
+/// Has the next wait of `session` show how far the exports of `vm` are.
+pub(super) fn watch(vm: &VmSelector, session: &mut Session<'_>) {
+    session.watch(path(vm), |answer: &Answer| {
+        let lines: Vec<String> = answer.shape::<VmExports>().ok()?.exports.iter().map(progress).collect();
+        (!lines.is_empty()).then(|| lines.join("; "))
+    });
+}
+
+fn progress(export: &ExportStatus) -> String {
+    format!("{}: {} of {}", export.command, bytes(export.done_bytes), bytes(export.total_bytes))
+}
+
+fn silent(all: &VmExports) -> impl Iterator<Item = String> {
+    all.silent.iter().map(|node| format!("{node} does not answer, or has a version before 0.5.0."))
+}
+
+impl ToText for VmExports {
+    fn text(&self, style: &Style) -> String {
+        let mut table = Table::new(["NODE", "COMMAND", "STARTED", "DONE", "SIZE", "FOLDER"]);
+        for export in &self.exports {
+            table.row([
+                export.node.to_string(),
+                export.command.clone(),
+                export.started_at.to_string(),
+                bytes(export.done_bytes),
+                bytes(export.total_bytes),
+                export.dir.display().to_string(),
+            ]);
+        }
+        silent(self).fold(table.text(style), |text, line| text + &line + "\n")
+    }
+}

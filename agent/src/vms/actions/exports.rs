@@ -1,0 +1,86 @@
+//! `vm exports`, and the wait of a command for its export or seed.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use landfall_api::shapes::seed::{ExportStatus, VmExports};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{ExportFigures, MemberAnswer, MemberRequest};
+use landfall_proto::{Class, Refusal};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::points::resolve_any;
+use crate::node::question;
+use crate::vms::parts::Parts;
+
+/// The deadline of a call that has none. The other host ends work that stalls, and a dead host ends the connection.
+pub(super) const ENDLESS: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How long a host may take to list its exports, for which it reads no disk.
+const LIST_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Waits for `work`, which goes on if `wait` ends first.
+pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refusal>> + Send + 'static>(
+    parts: &Parts,
+    vm: VmId,
+    wait: Option<WaitSeconds>,
+    work: impl FnOnce(Parts) -> F,
+) -> Result<T, Refusal> {
+    let (done, outcome) = oneshot::channel();
+    let work = work(parts.clone());
+    parts.node.tasks.spawn(async move { drop(done.send(work.await)) });
+    let remedy = format!("`landfall vm exports {vm}` shows the progress, and stops it with --stop");
+    let outcome = match wait {
+        Some(wait) => {
+            let late =
+                |_| timed_out("the disks are being copied", "the copying continues", wait).remedy(remedy.clone());
+            timeout(wait.duration(), outcome).await.map_err(late)?
+        }
+        None => outcome.await,
+    };
+    match outcome {
+        Ok(Err(lost)) if lost.class == Class::Unreachable && lost.remedy.is_none() => {
+            Err(lost.remedy(format!("that host may still be copying: {remedy}")))
+        }
+        Ok(outcome) => outcome,
+        Err(_) => Err(Refusal::new(Class::Unreachable, "ending", "the agent is stopping")),
+    }
+}
+
+/// The exports and seeds of a VM on all hosts of this site. With `stops`, they are stopped.
+pub async fn list(parts: &Parts, vm: &VmSelector, stops: bool) -> Result<VmExports, Refusal> {
+    let node = &parts.node;
+    let vm = resolve_any(parts, vm).await?;
+    let of = |member: MemberId| async move {
+        if member == node.me {
+            return Some(if stops { node.exports.stop(vm) } else { node.exports.figures(vm) });
+        }
+        let asked = if stops { MemberRequest::StopExports(Form, vm) } else { MemberRequest::Exports(Form, vm) };
+        match question::member(asked).answer_of(node, member, LIST_DEADLINE).await? {
+            MemberAnswer::Exports(_, figures) => Some(figures),
+            _ => None,
+        }
+    };
+    let state = node.state();
+    let members: Vec<MemberId> = state.members.keys().copied().collect();
+    let answers = join_all(members.into_iter().map(of)).await;
+    let mut all = VmExports { uuid: vm, exports: Vec::new(), silent: Vec::new() };
+    for (member, answer) in state.members.values().zip(answers) {
+        all.silent.extend(answer.is_none().then(|| member.node.clone()));
+        for ExportFigures { command, folder, started_at, done_bytes, total_bytes } in answer.into_iter().flatten() {
+            let node = member.node.clone();
+            all.exports.push(ExportStatus {
+                node,
+                command,
+                dir: folder.into(),
+                started_at: started_at.into(),
+                done_bytes,
+                total_bytes,
+            });
+        }
+    }
+    Ok(all)
+}
