@@ -1,11 +1,17 @@
-//! Programs that were written against the first release compile and run as they are.
+//! Programs that were written against a release compile and run as they are.
 //!
-//! `released` has its examples, unchanged but for one line each. They are examples of this package too, so that cargo builds
-//! them with the tests; here those run that need nobody else.
+//! `released` has each version of the examples once, unchanged but for a line that allows old names. Those of the first release
+//! are examples of this package too, so that cargo builds them with the tests; here those run that need nobody else.
+//! The script `api` compares the rest of the public API.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::path::PathBuf;
 use std::process::Command;
+
+// The only example that later releases have changed. As a module it is checked without linking another program.
+#[allow(dead_code, reason = "it only has to compile")]
+#[path = "released/ask_cap_47ecfc9.rs"]
+mod ask_cap_47ecfc9;
 
 /// Runs an example, which must end well, and returns what it printed.
 fn run(example: &str) -> String {
@@ -26,4 +32,26 @@ fn an_agent_is_embedded_as_in_the_first_release() {
 fn a_vm_service_of_the_first_release_is_attached() {
     let printed = run("released_own_vm_service");
     assert!(printed.contains("Example_VM is Disabled on Some("), "{printed}");
+}
+
+#[test]
+fn the_examples_of_each_release_are_kept() {
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    let git = |arguments: &[&str]| {
+        let answer = Command::new("git").current_dir(&root).args(arguments).output().ok()?;
+        answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap())
+    };
+    let code = |text: &str| text.lines().filter(|line| !line.starts_with("#![allow(deprecated")).collect::<String>();
+    let files = std::fs::read_dir(root.join("tests/embedding/released")).unwrap();
+    let kept: Vec<String> = files.map(|file| code(&std::fs::read_to_string(file.unwrap().path()).unwrap())).collect();
+    let (_, releases) = include_str!("../versions/build").lines().find_map(|line| line.split_once("set -- ")).unwrap();
+    for commit in releases.split(' ') {
+        let Some(examples) = git(&["ls-tree", "--name-only", commit, "examples/"]) else {
+            return landfall_kit::say_skipped("the examples of each release", "this clone lacks their commits");
+        };
+        for example in examples.lines() {
+            let released = code(&git(&["show", &format!("{commit}:{example}")]).unwrap());
+            assert!(kept.contains(&released), "tests/embedding/released lacks {example} of {commit}");
+        }
+    }
 }
