@@ -57,6 +57,7 @@ pub struct Agent {
 struct Inner {
     config: Arc<NodeConfig>,
     external: External,
+    work_dir: Option<PathBuf>,
     seams: Seams,
     identity_files: IdentityFiles,
     key: ArcSwap<NodeKey>,
@@ -79,13 +80,13 @@ impl Agent {
         Self::start_from(config.into(), seams, service).await
     }
 
-    /// As [`Agent::start`], with the keys `outside`, `tcp_listen` and `steps` of the node's whole file.
+    /// As [`Agent::start`], with the keys `outside`, `tcp_listen`, `steps` and `work_dir` of the node's whole file.
     pub async fn start_from(
         file: NodeFile,
         seams: Seams,
         service: Option<Arc<dyn VmService>>,
     ) -> Result<Self, Refusal> {
-        let NodeFile { config, outside: address, tcp_listen, steps, .. } = file;
+        let NodeFile { config, outside: address, tcp_listen, steps, work_dir, .. } = file;
         let external = External { address, tcp_port: tcp_listen.map(|listen| listen.port()), is_given: false };
         let files: Arc<dyn Files> = seams.storage.files(&config.data_dir)?;
         let identity_files = IdentityFiles::new(Arc::clone(&files));
@@ -106,6 +107,7 @@ impl Agent {
             _state_room: StateRoom::keep(&config.data_dir)?,
             config: Arc::new(config),
             external,
+            work_dir,
             vms: VmSide::new(service, Arc::clone(&clock)).with_steps(steps),
             events: Events::new(clock),
             seams,
@@ -332,6 +334,7 @@ impl Agent {
         if !new && inner.identity_files.members()?.is_some() && enrolment::is_empty(&*kv)? {
             return Err(enrolment::emptied(&folder, &enrolment));
         }
+        crate::node::work_dir::follow(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
         self.take_up_on(kv, enrolment, new).await
     }
 

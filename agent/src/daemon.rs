@@ -14,6 +14,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::node::work_dir;
 use crate::operations;
 use crate::systemd::{self, Journal};
 use crate::{Agent, Seams};
@@ -153,7 +154,9 @@ pub fn shut_down_guests(file: &Path) -> Result<(), Vec<Refusal>> {
 
 /// Checks a node's file, and whether this host has what its VM service needs; every fault of either.
 pub fn check(file: &Path) -> Result<(), Vec<Refusal>> {
-    let missing = runtime()?.block_on(landfall_vm::attach::missing(&load(file)?));
+    let loaded = NodeFile::load(file).map_err(|faults| refusals(&faults))?;
+    let mut missing = runtime()?.block_on(landfall_vm::attach::missing(&loaded.config));
+    missing.extend(loaded.work_dir.and_then(|folder| work_dir::check(&folder).err()));
     let faults: Vec<Refusal> = missing.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
     if faults.is_empty() { Ok(()) } else { Err(faults) }
 }

@@ -32,6 +32,7 @@ pub mod tasks;
 pub mod vm_list;
 pub mod vm_side;
 pub mod watched;
+pub(crate) mod work_dir;
 pub mod zeroes;
 
 use std::collections::BTreeMap;

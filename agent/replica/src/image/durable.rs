@@ -61,7 +61,8 @@ fn megabytes(bytes: u64) -> String {
 
 /// `folder` has only `free` bytes free, which is not enough for `what`: that needs `needed` and leaves `kept` to others.
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
-    let shown = quoted(&folder.to_string_lossy());
+    // Through a link, the path would name the wrong file system.
+    let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
     let mut message = format!("{shown} has {} free, but {what} needs {}", megabytes(free), megabytes(needed));
     if kept > 0 {
         message.push_str(&format!(", and {} are kept for the agent's state", megabytes(kept)));

@@ -40,6 +40,7 @@ pub(crate) mod pieces;
 pub mod qcow2;
 pub mod qemu;
 pub(crate) mod regions;
+pub mod relocation;
 pub mod restore;
 pub mod room;
 pub mod scan;
@@ -61,6 +62,8 @@ mod layers_tests;
 mod nbd_tests;
 #[cfg(test)]
 mod regions_tests;
+#[cfg(test)]
+mod relocation_tests;
 #[cfg(test)]
 pub(crate) mod test_disk;
 #[cfg(test)]

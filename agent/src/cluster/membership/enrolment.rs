@@ -41,7 +41,7 @@ const MEMBERSHIP: [&str; 7] =
 pub const STORE_FOLDER: &str = "store";
 
 /// The folder of what senders keep, in the data folder.
-pub const SENDERS_FOLDER: &str = "senders";
+pub const SENDERS_FOLDER: &str = crate::node::work_dir::SENDERS;
 
 /// A node that belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

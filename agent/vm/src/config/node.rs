@@ -78,11 +78,13 @@ pub struct NodeFile {
     pub qemu_monitor: bool,
     /// The folder of the operator's programs for site runs.
     pub steps: Option<PathBuf>,
+    /// Where indexes, spools and the logs of restores are, if not in `data_dir`.
+    pub work_dir: Option<PathBuf>,
 }
 
 impl From<NodeConfig> for NodeFile {
     fn from(config: NodeConfig) -> Self {
-        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true, steps: None }
+        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true, steps: None, work_dir: None }
     }
 }
 
@@ -127,9 +129,24 @@ impl NodeFile {
             }
             let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
             let steps = top.absolute("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
-            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, steps })
+            let work_dir = work_dir(top, config.as_ref());
+            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, steps, work_dir })
         })
     }
+}
+
+fn work_dir(top: &Section<'_, '_>, config: Option<&NodeConfig>) -> Option<PathBuf> {
+    let folder = top.absolute("work_dir")?;
+    let config = config?;
+    let storage = config.storage.iter().map(|storage| ("a storage path", &storage.path));
+    let vms = config.vm_service.iter().map(|service| ("vm_service.path", &service.path));
+    for (what, path) in storage.chain(vms).chain([("data_dir", &config.data_dir)]) {
+        if folder.starts_with(path) {
+            let problem = format!("{} lies within {what} {}", folder.display(), path.display());
+            top.fault("work_dir", &problem, "use a separate folder, which may be on the same file system");
+        }
+    }
+    Some(folder)
 }
 
 fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {

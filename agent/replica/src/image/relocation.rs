@@ -1,0 +1,148 @@
+//! Moves a folder to another file system, or back, while its path stays the same: that becomes a link. Everything blocks.
+//!
+//! The copy is made as `PATH.new`. Then `PATH` becomes `PATH.old`, and the copy takes its name. After a crash, whichever
+//! of the two is left over is removed.
+
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+
+use super::durable::{self, fault, folder_of};
+use super::holes;
+use super::links::identity;
+use super::room::Allowance;
+
+/// What is copied at a time.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Where a folder is wanted.
+#[derive(Debug)]
+pub struct Relocation {
+    path: PathBuf,
+    target: Option<PathBuf>,
+    name: String,
+}
+
+fn is_there(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
+}
+
+impl Relocation {
+    /// The content of `path` is wanted in `parent` under `name`; without a parent, at `path` itself. A link to a folder
+    /// of another name is a person's: it is not undone unasked, and that folder is never removed.
+    pub fn new(path: PathBuf, parent: Option<&Path>, name: String) -> Self {
+        Self { path, target: parent.map(|parent| parent.join(&name)), name }
+    }
+
+    /// Whether nothing is to be done.
+    pub fn is_done(&self) -> bool {
+        self.is_in_place() && !["new", "old"].iter().any(|end| is_there(&self.path.with_extension(end)))
+    }
+
+    fn is_in_place(&self) -> bool {
+        match &self.target {
+            Some(target) => identity(target).is_some_and(|target| identity(&self.path) == Some(target)),
+            None => self.linked_by(&self.path).is_none(),
+        }
+    }
+
+    fn linked_by(&self, link: &Path) -> Option<PathBuf> {
+        fs::read_link(link).ok().filter(|folder| folder.ends_with(&self.name))
+    }
+
+    /// Moves the folder, which nobody may use meanwhile. If copying fails, it stays where it was.
+    pub fn run(&self) -> Result<(), Refusal> {
+        self.clear()?;
+        if self.is_in_place() {
+            return Ok(());
+        }
+        if let Some(target) = self.target.as_ref().filter(|_| self.linked_by(&self.path) == self.target) {
+            // Its file system is not mounted. A new folder would fill the one below.
+            return Err(fault("open", target, &std::io::ErrorKind::NotFound.into()));
+        }
+        let moved = self.copy_and_switch();
+        moved.and(self.clear())
+    }
+
+    fn copy_and_switch(&self) -> Result<(), Refusal> {
+        let new = self.path.with_extension("new");
+        if let Some(target) = &self.target {
+            set_aside(target)?;
+            durable::step("link")
+                .and_then(|()| symlink(target, &new))
+                .map_err(|error| fault("create", &new, &error))?;
+            durable::sync_folder(folder_of(&new))?;
+        }
+        let copy = self.target.as_ref().unwrap_or(&new);
+        copy_folder(&self.path, copy, &mut Allowance::new(folder_of(copy), "moving a folder there")?)?;
+        durable::sync_folder(folder_of(copy))?;
+        if is_there(&self.path) {
+            durable::rename(&self.path, &self.path.with_extension("old"))?;
+        }
+        durable::rename(&new, &self.path)
+    }
+
+    /// Leaves only `path`, with the whole content.
+    fn clear(&self) -> Result<(), Refusal> {
+        let old = self.path.with_extension("old");
+        if is_there(&old) && !is_there(&self.path) {
+            durable::rename(&old, &self.path)?;
+        }
+        durable::sync_folder(folder_of(&self.path))?;
+        for rest in [self.path.with_extension("new"), old] {
+            for path in self.linked_by(&rest).iter().chain([&rest]).filter(|path| is_there(path)) {
+                let removed = durable::step("remove folder").and_then(|()| fs::remove_dir_all(path));
+                removed.map_err(|error| fault("remove", path, &error))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Renames a `folder` that no link leads to any more, as after its host has left a site.
+fn set_aside(folder: &Path) -> Result<(), Refusal> {
+    let mut names = (1..u32::MAX).map(|number| folder.with_extension(format!("left-{number}")));
+    match names.find(|name| !is_there(name)) {
+        Some(name) if is_there(folder) => durable::rename(folder, &name),
+        _ => Ok(()),
+    }
+}
+
+/// A folder that is missing is copied as an empty one.
+fn copy_folder(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
+    // Spools hold the data of guests.
+    DirBuilder::new().mode(0o700).create(to).map_err(|error| fault("create", to, &error))?;
+    let failed = |error| fault("list", from, &error);
+    if from.try_exists().map_err(failed)? {
+        for entry in fs::read_dir(from).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let copy = if entry.path().is_dir() { copy_folder } else { copy_file };
+            copy(&entry.path(), &to.join(entry.file_name()), room)?;
+        }
+    }
+    durable::sync_folder(to)
+}
+
+/// Holes stay holes: the index of a thin disk is mostly one.
+fn copy_file(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
+    let unread = |error| fault("read", from, &error);
+    let unwritten = |error| fault("write", to, &error);
+    let source = File::open(from).map_err(unread)?;
+    let length = source.metadata().map_err(unread)?.len();
+    let copy = durable::create(to)?;
+    copy.set_len(length).map_err(unwritten)?;
+    let mut buffer = vec![0; PIECE_BYTES];
+    let mut done = 0;
+    while let Some(data) = holes::next_data(&source, done).map_err(unread)?.filter(|data| data.start < length) {
+        done = data.end.min(length);
+        for at in (data.start..done).step_by(PIECE_BYTES) {
+            let piece = &mut buffer[..(done - at).min(PIECE_BYTES as u64) as usize];
+            room.take(piece.len() as u64)?;
+            source.read_exact_at(piece, at).map_err(unread)?;
+            copy.write_all_at(piece, at).map_err(unwritten)?;
+        }
+    }
+    durable::sync(&copy, to)
+}
