@@ -84,6 +84,7 @@ pub use damage::repair;
 pub use damage::sweep;
 pub use failovers::branch;
 pub use failovers::closing;
+pub use failovers::giving_way::{OwnPoints, Surplus};
 pub use failovers::old_images;
 pub use failovers::run;
 pub use failovers::run::{NetworkPlaces, RunFolder};

@@ -41,6 +41,11 @@ impl ReplicaStore {
 
     /// Lists the content of `from` as the newest point, under `number`. Repeating it is harmless.
     pub fn fork(&mut self, from: PointName, number: u64) -> Result<(), Refusal> {
+        self.fork_without(from, number, &[])
+    }
+
+    /// The same, and in the same step the points `going` leave the list.
+    pub(super) fn fork_without(&mut self, from: PointName, number: u64, going: &[u64]) -> Result<(), Refusal> {
         if self.has_fork(number) {
             return Ok(());
         }
@@ -61,11 +66,14 @@ impl ReplicaStore {
             self.proofs.save(self.layout())?;
         }
         self.manifest.doubted = self.is_damaged(&source) || (before.doubted && newest.disks == source.disks);
+        self.manifest.points.retain(|point| !going.contains(&point.sequence));
         self.manifest.points.push(entry);
         self.manifest.filling.clear();
         self.save().inspect_err(|_| self.manifest = before)?;
         self.moved.clear();
         self.filling.clear();
+        // Before anything is folded, which needs room.
+        self.collect()?;
         self.record_stamps()?;
         self.retain()
     }

@@ -4,6 +4,7 @@ pub mod branch;
 pub(super) mod branch_disks;
 pub mod closing;
 mod fork;
+pub(super) mod giving_way;
 pub(super) mod moving_in;
 pub mod old_images;
 pub mod run;

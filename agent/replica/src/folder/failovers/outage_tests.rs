@@ -23,7 +23,7 @@ use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
-use crate::folder::{Import, ReplicaStore, RunFolder};
+use crate::folder::{Import, OwnPoints, ReplicaStore, RunFolder};
 use crate::image::durable::faults;
 use crate::image::test_disk::whole;
 use crate::image::{Image, ImageFormat, Source};
@@ -35,6 +35,8 @@ struct Committed {
     first_own: Option<u64>,
     is_completed: bool,
     cancelled: Vec<Range<u64>>,
+    fork: u64,
+    labelled: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -46,13 +48,14 @@ struct Site {
 
 impl Wants for Site {
     fn holds(&self, point: u64) -> Vec<Hold> {
-        let Committed { start, first_own, is_completed, cancelled } = self.committed.lock().clone();
+        let Committed { start, first_own, is_completed, cancelled, labelled, .. } = self.committed.lock().clone();
         let is_cancelled = cancelled.iter().any(|points| points.contains(&point));
         let is_earlier = first_own.is_some_and(|first| point < first) && !is_cancelled;
         let reasons = [
             (start == Some(point)).then_some(HoldReason::Failover),
             (start == Some(point) && first_own.is_some()).then_some(HoldReason::Start),
             (is_earlier && !is_completed).then_some(HoldReason::BeforeFailover),
+            labelled.contains(&point).then_some(HoldReason::Label),
             is_cancelled.then_some(HoldReason::Cancelled),
         ];
         reasons.into_iter().flatten().map(HoldReason::undated).collect()
@@ -209,7 +212,38 @@ impl Outage {
             self.earlier = listed(&self.store).into_iter().filter(|point| !is_cancelled(point)).collect();
             self.site.committed.lock().first_own = Some(number);
         }
+        self.site.committed.lock().fork = number;
         self.fork(point, number, fails_at);
+    }
+
+    /// Room is short. The VM keeps its disks as they are, and later sends what the newest point lacks.
+    fn give_way(&mut self, fails_at: Option<u64>) {
+        let Committed { start, first_own, fork, .. } = self.committed();
+        let own = OwnPoints { first: first_own.unwrap(), fork, start: self.name(start.unwrap()) };
+        let before = self.store.manifest().points.clone();
+        let surplus = self.store.surplus(own).unwrap();
+        let room = self.usage().bytes;
+        faults::fail_from(fails_at, rustix::io::Errno::IO.raw_os_error());
+        let first_try = self.store.give_way(own);
+        faults::fail_from(None, 0);
+        if fails_at.is_some() {
+            self.reopen();
+            assert!(self.store.has_fork(self.vm.sequence), "a number could be used twice");
+            self.store.give_way(own).unwrap();
+        } else {
+            assert_eq!(first_try.unwrap(), surplus);
+        }
+        let after = listed(&self.store);
+        let mut held = before.iter().filter(|point| !self.site.holds(point.sequence).is_empty());
+        assert!(held.all(|point| after.contains(&point.sequence)), "a held point is not among {after:?}");
+        assert!(surplus.points.iter().all(|point| !after.contains(point)));
+        assert!(self.usage().bytes + surplus.bytes <= room + 16_384, "{surplus:?} has not become free");
+        let newest = self.store.manifest().newest().unwrap();
+        let is_ancestor = |point: u64| point >= fork || Some(point) == start;
+        let same = before.iter().rfind(|point| point.root == newest.root && is_ancestor(point.sequence)).unwrap();
+        assert_eq!(newest.taken_at, same.taken_at, "it looks newer than it is");
+        self.vm.history.insert(newest.sequence, self.vm.history[&same.sequence].clone());
+        self.vm.sequence = newest.sequence;
     }
 
     fn complete(&mut self) {
@@ -266,7 +300,7 @@ fn history(seed: u64, recovery_points: Range<u8>) {
         outage.start_from(outage.vm.sequence - seed % 3, None);
     }
     for step in 0..40 {
-        let (kind, points, committed) = (random.random_range(0..12), listed(&outage.store), outage.committed());
+        let (kind, points, committed) = (random.random_range(0..16), listed(&outage.store), outage.committed());
         println!("LANDFALL_SEED={seed}, step {step}: {kind} with {points:?} and {committed:?}");
         let fails_at = random.random_bool(0.4).then(|| random.random_range(0..12));
         let is_open = committed.first_own.is_some() && !committed.is_completed;
@@ -279,6 +313,8 @@ fn history(seed: u64, recovery_points: Range<u8>) {
             7 => outage.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
             8 if outage.vm.disks.len() > 2 => drop(outage.vm.disks.pop()),
             8 => outage.vm.disks.push(("vdc".parse().unwrap(), vec![3; 65_536])),
+            9 => outage.site.committed.lock().labelled = points.choose_multiple(&mut random, 2).copied().collect(),
+            10 | 11 if committed.first_own.is_some() => outage.give_way(fails_at),
             _ => outage.cycles(random.random_range(1..8)),
         }
         outage.check();
