@@ -6,6 +6,7 @@
 mod files;
 mod network;
 mod policy;
+mod room;
 mod small_disk;
 mod trust;
 mod vms;

@@ -16,15 +16,22 @@ use crate::{LONG, SOON, cluster};
 const CHANGES: usize = 48 << 20;
 
 /// A file system of 160 MiB, mounted until dropped.
-struct Small<'a>(&'a Path);
+pub struct Small<'a>(&'a Path);
 
 impl<'a> Small<'a> {
-    fn mount(at: &'a Path) -> Option<Self> {
+    pub fn mount(at: &'a Path) -> Option<Self> {
         fs::create_dir_all(at).unwrap();
         mount("landfall-test", at, "tmpfs", MountFlags::empty(), c"size=160m").ok().map(|()| Self(at))
     }
 
-    fn enlarge(&self) {
+    /// Makes it so small that only `bytes` are free.
+    pub fn leave(&self, bytes: u64) {
+        let room = rustix::fs::statvfs(self.0).unwrap();
+        let size = (room.f_blocks - room.f_bfree) * room.f_frsize + bytes;
+        mount_remount(self.0, MountFlags::empty(), format!("size={size}")).unwrap();
+    }
+
+    pub fn enlarge(&self) {
         mount_remount(self.0, MountFlags::empty(), c"size=400m").unwrap();
     }
 }
@@ -35,7 +42,7 @@ impl Drop for Small<'_> {
     }
 }
 
-fn newest(node: &Node) -> u64 {
+pub fn newest(node: &Node) -> u64 {
     let points = node.cli(["point", "list", "work"]);
     points.as_array().unwrap().last().map_or(0, |point| point["point"].as_u64().unwrap())
 }
@@ -106,7 +113,7 @@ fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
     });
 }
 
-fn start(p: &Cluster) {
+pub fn start(p: &Cluster) {
     p.start_agents();
     p.form();
 }

@@ -11,7 +11,7 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
-use super::{arriving, commit, connecting, history, moving, removing, screens, signs, steps};
+use super::{arriving, commit, connecting, fitting, history, moving, removing, screens, signs, steps};
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewinding;
@@ -67,6 +67,13 @@ pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<Mem
         MemberRequest::Rewind(_, vm, asked) => {
             MemberAnswer::Rewind(Form, Box::pin(rewinding::here(parts, vm, asked)).await?)
         }
+        MemberRequest::Departure(_, vm, to) => {
+            let (load, needs) = parts.failover.needs_of_departure(vm, to).await?;
+            MemberAnswer::Departure(Form, load, needs)
+        }
+        MemberRequest::Arrival(_, load, from) => {
+            MemberAnswer::Arrival(Form, parts.failover.needs_of_arrival(load, from).await?)
+        }
         _ => return Err(unknown_request()),
     }))
 }
@@ -110,6 +117,9 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         }
         SiteRequest::Failback { run, check } => {
             return Ok(Some(SiteAnswer::Plan(moving::called_home(parts, from, &run, check).await?)));
+        }
+        SiteRequest::Needs(_, loads) => {
+            return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(parts, from, loads).await?)));
         }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));

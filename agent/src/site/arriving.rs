@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Command, DiskSpec, RunVm, SiteRun};
@@ -117,6 +117,13 @@ pub(super) async fn arrive(
     Ok(within_a_frame(plan))
 }
 
+/// The node that has the old copy of a VM that comes here, or else its replica.
+pub(super) fn host_for(parts: &Parts, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
+    let live = sight::offers(&parts.node).into_keys().collect();
+    let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
+    vm.primary.and_then(|primary| primary.sender).or(of_replica)
+}
+
 /// What happens to the old copy of a VM that comes here, and what changes in its definition.
 pub(super) async fn notes(
     parts: &Parts,
@@ -131,9 +138,7 @@ pub(super) async fn notes(
     {
         notes.push("its old copy runs, and will be stopped".to_owned());
     }
-    let live = sight::offers(&parts.node).into_keys().collect();
-    let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
-    let node = vm.primary.and_then(|primary| primary.sender).or(of_replica);
+    let node = host_for(parts, state, vm);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
         let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
         match ask_node(parts, node, asked, DEADLINE / 2).await {

@@ -15,6 +15,7 @@ mod arriving;
 pub mod commands;
 pub mod connecting;
 mod driving;
+mod fitting;
 mod guest_networks;
 pub mod history;
 mod homeward;
@@ -63,6 +64,7 @@ pub async fn run(parts: Parts) {
         Box::pin(keeping::date(&parts)),
         Box::pin(history::record(&parts)),
         Box::pin(parts.replicas.watch_trails()),
+        Box::pin(parts.replicas.watch_room_of_guests()),
     );
 }
 

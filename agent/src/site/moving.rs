@@ -18,7 +18,7 @@ use super::arriving::{own_half, within_a_frame};
 use super::homeward::{self, Homeward};
 use super::large::{self, for_request, in_turns, scaled};
 use super::starting::{self, Selection};
-use super::{ask_peer, is_new_enough, protecting, rerouting};
+use super::{ask_peer, fitting, is_new_enough, protecting, rerouting};
 use crate::decide::site;
 use crate::node::answers::{fits, mismatched};
 use crate::node::levels::known_everywhere;
@@ -117,6 +117,7 @@ pub(super) async fn leave(
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
+    Box::pin(fitting::check(parts, &state, &mut plan)).await;
     plan.warnings.extend(sightings::silence(&parts.node).await);
     plan.notes.extend(stopped_with_them(parts, &state, &run).await);
     if run.goal == Goal::Failback {

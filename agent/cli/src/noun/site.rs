@@ -165,7 +165,7 @@ pub(crate) struct Common {
     /// Only shows what would be done, and what prevents it. Default: off.
     #[arg(long)]
     dry_run: bool,
-    /// Starts VMs although memory is short. Default: off.
+    /// Starts VMs although memory is short, and moves them although room is. Default: off.
     #[arg(long)]
     overcommit: bool,
     /// Watches the run until it has its result. Default: on.

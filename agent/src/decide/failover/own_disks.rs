@@ -165,6 +165,11 @@ pub struct Plan {
     pub fates: Vec<(DiskTarget, Fate)>,
 }
 
+/// What writing images leaves free on a file system of `total_bytes`.
+pub fn left_free(total_bytes: u64) -> u64 {
+    (total_bytes / PART_LEFT).min(LEFT_MAX)
+}
+
 /// The refusal for images that cannot be used.
 pub fn unusable(why: String) -> Refusal {
     Refusal::new(Class::Refused, "old_image_unusable", why)
@@ -288,7 +293,7 @@ impl Survey {
         });
         let mut needed = BTreeMap::<u64, u64>::new();
         for (_, growth, room) in growing.clone() {
-            let sum = needed.entry(room.file_system).or_insert((room.total_bytes / PART_LEFT).min(LEFT_MAX));
+            let sum = needed.entry(room.file_system).or_insert(left_free(room.total_bytes));
             *sum = sum.saturating_add(growth);
         }
         let Some((image, _, room)) = growing.into_iter().find(|(.., room)| needed[&room.file_system] > room.free_bytes)

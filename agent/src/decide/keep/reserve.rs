@@ -13,6 +13,9 @@ const DEFAULT_PART: u64 = 20;
 /// More would stop replication on large storage that is nearly full, and has worked so for years.
 const DEFAULT_MOST: u64 = 20 << 30;
 
+/// What fast guests write between two looks at their room.
+const LAST_LEAST: u64 = 1 << 30;
+
 /// What helps where room is short.
 pub const FREE_ROOM: &str = "enlarge the storage, or remove points: `landfall point remove VM --older-than 1d`";
 
@@ -20,6 +23,17 @@ pub const FREE_ROOM: &str = "enlarge the storage, or remove points: `landfall po
 pub fn of(settings: &Values, bytes: u64) -> u64 {
     let set = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
     set.map_or((bytes / DEFAULT_PART).min(DEFAULT_MOST), |gibibytes| gibibytes << 30)
+}
+
+/// Below this much free room, the points of failed-over VMs give way to the guests. On large storage that is half of the
+/// usual reserve, so the alert comes hours before. A larger reserve only makes the alert earlier.
+pub fn last_of(settings: &Values, bytes: u64) -> u64 {
+    (of(settings, bytes) / 2).clamp(LAST_LEAST, DEFAULT_MOST / 2).min(bytes / DEFAULT_PART)
+}
+
+/// Whether points that take `bytes` are worth giving up for guests that have less than their `last` room left.
+pub fn is_worth_giving_up(bytes: u64, last: u64) -> bool {
+    bytes >= (last / 100).max(1 << 20)
 }
 
 /// What is wrong with the room at one storage location of `member`.
@@ -60,5 +74,7 @@ mod tests {
         assert_eq!([100 << 30, 10 << 40].map(|bytes| of(&Values::new(), bytes)), [5 << 30, 20 << 30]);
         let set = |value: &str| Values::from([("failover_reserve".to_owned(), value.to_owned())]);
         assert_eq!([of(&set("0"), 1 << 40), of(&set("300"), 1 << 40)], [0, 300 << 30]);
+        assert_eq!([320 << 20, 9 << 40].map(|bytes| last_of(&Values::new(), bytes)), [16 << 20, 10 << 30]);
+        assert_eq!(["0", "300"].map(|value| last_of(&set(value), 1 << 40)), [1 << 30, 10 << 30]);
     }
 }

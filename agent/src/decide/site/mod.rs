@@ -1,6 +1,7 @@
 //! How a site stands as a whole: what comes next with each peer, when a drill is due, and what `doctor` says of it.
 
 pub mod capacity;
+pub mod fit;
 pub mod readiness;
 pub mod report;
 pub mod run;

@@ -30,7 +30,7 @@ pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
 }
 
 /// The disks that `vm` does not send from here, or did not before it left.
-fn excluded(state: &State, vm: VmId) -> &[DiskTarget] {
+pub(super) fn excluded(state: &State, vm: VmId) -> &[DiskTarget] {
     state.primaries.get(&vm).map_or(state.site.excluded(vm), |primary| &primary.excluded)
 }
 

@@ -24,6 +24,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use parking_lot::Mutex;
 
 use super::choice::regained;
+use super::growth::Growth;
 use super::writing::{Pass, Unwritten, run_ended};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
@@ -45,6 +46,8 @@ pub(in crate::failover) struct Homecoming {
     pub(in crate::failover) base: Option<PinnedPoint>,
     /// Its volumes, which need not be hashed again while they are held.
     pub(in crate::failover) volumes: Volumes,
+    /// The room of a restore, from its last check to its writing.
+    pub(super) growth: Growth,
 }
 
 /// The step of `vm` in a run that brings it here.

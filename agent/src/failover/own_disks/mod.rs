@@ -4,13 +4,16 @@
 //! - `failback` gives them what the VM has written at the other site, by `writing`; `choice` knows which are its own;
 //! - `moving_in` does that for a VM that was failed over to its home;
 //! - `restore` gives them an older state;
+//! - `needs` says beforehand which room a move takes, and `growth` reserves that of the images;
 //! - `volumes` has the other hosts bar the disks that they can reach;
 //! - `debts` starts a VM again that was stopped for any of this.
 
 pub(super) mod choice;
 pub(super) mod debts;
 pub(super) mod failback;
+mod growth;
 pub(super) mod moving_in;
+mod needs;
 pub(super) mod restore;
 mod survey;
 pub(super) mod volumes;

@@ -11,7 +11,7 @@ use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{Image, durable, links, mounts};
+use landfall_replica::image::{Image, durable, links, mounts, room};
 
 use crate::decide::failover::own_disks::{self, Change, Disk, File, Findings, Place, Plan, Purpose, Room, Survey};
 use crate::failover::Failover;
@@ -111,20 +111,17 @@ impl Request {
         let Some(folder) = beside.chain(pool).find(is_usable) else { return Ok(None) };
         Ok(Some(Place {
             path: free_path(&folder, &self.vm, &disk.target, uses),
-            free_bytes: durable::free_bytes(&folder)?,
+            free_bytes: room::available(&folder)?,
         }))
     }
 }
 
 /// `None` for a volume, which has all its room already. Blocks.
-fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
+pub(super) fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
     let path = stored_in(&image.path);
     let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
-    let room = Room {
-        file_system: file.dev(),
-        free_bytes: durable::free_bytes(path)?,
-        total_bytes: durable::total_bytes(path)?,
-    };
+    let room =
+        Room { file_system: file.dev(), free_bytes: room::available(path)?, total_bytes: durable::total_bytes(path)? };
     Ok(Some(File { allocated_bytes: 512 * file.blocks(), keeps_old_data: links::keeps_old_data(path)?, room }))
 }
 

@@ -10,7 +10,8 @@ use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::folder::{PinnedPoint, PointsDisk};
 use landfall_replica::image::Image;
-use landfall_replica::image::durable::{folder_of, free_bytes};
+use landfall_replica::image::durable::folder_of;
+use landfall_replica::image::room;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_vm::service::Terms;
@@ -18,6 +19,7 @@ use landfall_vm::site::Reservation;
 use tokio::time::sleep;
 
 use super::failback::arriving;
+use super::growth::Growth;
 use super::survey::{Objections, Planned};
 use super::volumes::NOT_WRITABLE;
 use crate::decide::failover::own_disks::{Change, Fate, Plan, new_image_note, none_on, refuse_new_image, unusable};
@@ -264,6 +266,7 @@ impl Failover {
         let terms = self.terms(replica).await?;
         let Planned { plan, uses, volumes } = planned;
         let mut images: Vec<Image> = plan.written().cloned().collect();
+        let growth = blocking(move || Growth::reserve(&plan)).await?;
         // No definition names a new image yet.
         let new = source.old.new_images();
         images.retain(|image| new.iter().all(|(new, _)| new.path != image.path));
@@ -279,7 +282,7 @@ impl Failover {
             Ok(volumes) => {
                 let this = self.clone();
                 let pass = pass.clone();
-                blocking(move || Ok(this.write_images_home(vm, &pass, source, &uses, volumes))).await?
+                blocking(move || Ok(this.write_images_home(vm, &pass, source, &uses, volumes, growth))).await?
             }
             Err(why) => Written { old: source.old, outcome: Err(why.into()) },
         };
@@ -288,7 +291,15 @@ impl Failover {
     }
 
     /// Blocks.
-    fn write_images_home(&self, vm: VmId, pass: &Pass, source: Source, uses: &Uses, mut volumes: Volumes) -> Written {
+    fn write_images_home(
+        &self,
+        vm: VmId,
+        pass: &Pass,
+        source: Source,
+        uses: &Uses,
+        mut volumes: Volumes,
+        mut growth: Growth,
+    ) -> Written {
         let Source { mut old, to, earlier } = source;
         if pass.is_last() && planted::is(Bug::LastDifferencesNotWritten) {
             return Written { old, outcome: Ok(()) };
@@ -300,8 +311,9 @@ impl Failover {
             if has_run_ended {
                 return Err(run_ended());
             }
+            growth.release_written();
             for folder in new.iter().map(|(image, _)| folder_of(&image.path)) {
-                refuse_new_image(folder, free_bytes(folder)?, 0)?;
+                refuse_new_image(folder, room::available(folder)?, 0)?;
             }
             // All of it is written only once it has been read back.
             let percent = Some(percent.min(99) as u8);

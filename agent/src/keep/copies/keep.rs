@@ -12,11 +12,13 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::Fork;
+use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::COPY_BUSY;
+use crate::keep::replicas::meter::Meter;
 use crate::keep::replicas::{Replicas, SharedStore};
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -42,7 +44,8 @@ pub async fn receive_copy(
     mut receive: RecvStream,
 ) -> Result<(), FrameError> {
     let most = Alpn::Data.frame_max();
-    let kept = Kept { node, replicas, from, hello };
+    let meter = Arc::new(Mutex::new(Meter::of_copy(replicas.clone(), hello.vm)));
+    let kept = Kept { node, replicas, from, hello, meter };
     let (store, stands) = match kept.begin().await {
         Ok(begun) => begun,
         Err(refusal) => {
@@ -81,6 +84,7 @@ struct Kept<'a> {
     replicas: &'a Replicas,
     from: MemberId,
     hello: PassHello,
+    meter: Arc<Mutex<Meter>>,
 }
 
 impl Kept<'_> {
@@ -174,19 +178,22 @@ impl Kept<'_> {
         let state = self.node.state();
         let replica = self.held(&state)?;
         let points = replica.recovery_points;
-        let (replicas, replica) = (self.replicas.clone(), replica.clone());
+        let meter = Arc::clone(&self.meter);
         let disks_at_once = state.resolved_settings().apply_disk_limit;
         let epochs = self.epochs();
         let mut guard = self.locked(store).await?;
         let (guard, answer) = blocking(move || {
             let answer = match request {
-                PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| None),
+                PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| {
+                    meter.lock().restart(guard.partly_staged_bytes().unwrap_or_default(), guard.growth_by(&set));
+                    None
+                }),
                 PassRequest::Dated(_, tip, at) => {
                     guard.date(tip, at);
                     Ok(None)
                 }
                 PassRequest::Extent(extent) => {
-                    replicas.check_reserve(&replica, extent::data_length(&extent))?;
+                    meter.lock().stage(extent::data_length(&extent))?;
                     guard.append(&epochs, &extent).map(|()| None)
                 }
                 PassRequest::End { extents } => {
@@ -195,6 +202,7 @@ impl Kept<'_> {
                 PassRequest::Apply(tip) => {
                     guard.set_disks_at_once(disks_at_once);
                     let applied = guard.check_session(&epochs).and_then(|()| guard.apply(tip));
+                    meter.lock().restart(0, None);
                     applied.and_then(|()| guard.set_recovery_points(points)).map(|()| Some(PassAnswer::Applied(tip)))
                 }
                 _ => Err(Refusal::invalid("request", "unknown", "upgrade this host")),

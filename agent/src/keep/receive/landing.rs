@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{Admitted, Receiver};
 use crate::keep::copies::passing::Passing;
-use crate::keep::replicas::shares::Meter;
+use crate::keep::replicas::meter::Meter;
 
 /// The first level at which nodes recognise the content of a renamed disk.
 const FOLLOWS_NAMES: Level = Level(2);

@@ -11,10 +11,12 @@ pub mod readings;
 pub mod spacing;
 pub mod stored;
 
+pub(crate) mod meter;
 pub(crate) mod shares;
 
 mod chosen;
 mod forks;
+mod giving_way;
 mod history;
 pub(crate) mod identity;
 mod merging;

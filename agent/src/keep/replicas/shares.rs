@@ -1,9 +1,6 @@
 //! Keeps each primary within its room on this node ([`crate::decide::keep::share`]). Everything here blocks.
-//!
-//! A session reserves room in steps, so that folders are measured once a step and not for each extent.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,19 +10,17 @@ use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_store::State;
+use landfall_vm::config::StorageConfig;
 use parking_lot::Mutex;
 
 use super::Replicas;
+use super::meter::{STEP_MOST, STEP_PART};
 use super::stored::size_of;
 use crate::decide::keep::reserve;
 use crate::decide::keep::share::{self, Limit, Room};
 use landfall_api::events::Happening;
 use landfall_replica::folder::ReplicaStore;
-use landfall_replica::image::durable;
-
-/// The largest step, and its largest part of the room that is left: other sessions of the primary need some as well.
-const STEP_MOST: u64 = 64 << 20;
-const STEP_PART: u64 = 16;
+use landfall_replica::image::room::{self, Balance};
 
 /// For how long changes that did not fit are refused unseen, unless there is more room. Sending them again costs
 /// traffic, but the sender may have smaller ones by then.
@@ -34,7 +29,8 @@ const REFUSED_FOR: Duration = Duration::from_secs(3600);
 /// What the sessions of this node have reserved, and which replicas wait for room.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shares {
-    reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
+    /// For quotas, which the account of a file system does not know.
+    pub(super) reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
     waiting: Arc<Mutex<BTreeMap<VmId, Lack>>>,
 }
 
@@ -44,6 +40,8 @@ struct Lack {
     needed: u64,
     since: Time,
     refusal: Refusal,
+    /// The fork whose points have given way to the guest, if that is the reason. Time does not end such a lack.
+    gave_way: Option<u64>,
 }
 
 impl Shares {
@@ -57,101 +55,25 @@ impl Shares {
     }
 }
 
-/// The room of one session, until it is dropped.
-pub(crate) struct Meter {
-    replicas: Replicas,
-    vm: VmId,
-    /// The bytes of the present change set in the log.
-    staged: u64,
-    /// Applying them takes as much again, but no more than this.
-    growth_most: u64,
-    /// The room that is reserved and not used.
-    left: u64,
-    /// What this session has added to the reservation of its replica.
-    reserved: u64,
-}
-
-impl Meter {
-    pub(crate) fn new(replicas: Replicas, vm: VmId) -> Self {
-        Self { replicas, vm, staged: 0, growth_most: u64::MAX, left: 0, reserved: 0 }
-    }
-
-    /// Begins a change set, of which `staged` bytes are here already; or ends one, with 0.
-    pub(crate) fn restart(&mut self, staged: u64, growth_most: Option<u64>) {
-        self.staged = staged;
-        self.growth_most = growth_most.unwrap_or(u64::MAX);
-        self.left = 0;
-        self.reserve(self.growth());
-    }
-
-    /// What applying the staged bytes will take.
-    fn growth(&self) -> u64 {
-        self.staged.min(self.growth_most)
-    }
-
-    /// Takes room for `bytes` of a first copy.
-    pub(crate) fn fill(&mut self, bytes: u64) -> Result<(), Refusal> {
-        self.take(bytes)
-    }
-
-    /// Takes room for `bytes` of a change set. After a refusal the caller drops what is staged.
-    pub(crate) fn stage(&mut self, bytes: u64) -> Result<(), Refusal> {
-        self.take(bytes + bytes.min(self.growth_most - self.growth()))?;
-        self.staged += bytes;
-        Ok(())
-    }
-
-    fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
-        if bytes > self.left {
-            self.reserve(self.growth());
-            if let Some(replica) = self.replicas.node.state().replicas.get(&self.vm) {
-                self.replicas.give_way(replica, |_| bytes);
-            }
-            let step = match self.replicas.room(self.vm, None) {
-                None => STEP_MOST,
-                Some(room) if room.bytes >= bytes => (room.bytes / STEP_PART).min(STEP_MOST),
-                Some(room) => {
-                    // As it will be without this change set.
-                    let staged = self.staged + self.growth();
-                    let room = Room { bytes: room.bytes + staged, taken: room.taken.saturating_sub(staged), ..room };
-                    // The log's own bytes are freed too, and must not look like new room.
-                    let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_PART);
-                    return Err(self.replicas.record_lack(self.vm, needed, &room));
-                }
-            };
-            self.left = step.max(bytes);
-            self.reserve(self.growth() + self.left);
-        }
-        self.left -= bytes;
-        Ok(())
-    }
-
-    fn reserve(&mut self, bytes: u64) {
-        let mut all = self.replicas.shares.reserved.lock();
-        let now = all.remove(&self.vm).unwrap_or_default().saturating_sub(self.reserved) + bytes;
-        all.extend((now > 0).then_some((self.vm, now)));
-        self.reserved = bytes;
-    }
-}
-
-impl Drop for Meter {
-    fn drop(&mut self) {
-        self.reserve(0);
-    }
-}
-
 impl Replicas {
     /// Refuses a session while the changes that were refused last still do not fit.
     pub(crate) fn check_share(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(lack) = self.shares.waiting.lock().get(&vm).cloned() else { return Ok(()) };
-        if let Some(replica) = self.node.state().replicas.get(&vm) {
+        let state = self.node.state();
+        if let Some(replica) = state.replicas.get(&vm).filter(|_| lack.gave_way.is_none()) {
             self.give_way(replica, |_| lack.needed);
         }
-        let is_fresh = self.node.outside.clock.now().since(lack.since) < REFUSED_FOR;
+        let is_fresh = match lack.gave_way {
+            Some(number) => state.fork_of(vm).is_some_and(|fork| fork.number == number),
+            None => self.node.outside.clock.now().since(lack.since) < REFUSED_FOR,
+        };
         let Some(room) = self.room(vm, Some(lack.needed)).filter(|room| is_fresh && room.bytes < lack.needed) else {
             self.shares.forget(vm);
             return Ok(());
         };
+        if lack.gave_way.is_some() {
+            return Err(lack.refusal);
+        }
         let refusal = self.no_room(vm, lack.needed, &room);
         self.shares.waiting.lock().insert(vm, Lack { refusal: refusal.clone(), ..lack });
         Err(refusal)
@@ -162,11 +84,17 @@ impl Replicas {
         self.shares.lack(vm).is_some()
     }
 
-    fn record_lack(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
+    pub(super) fn record_lack(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
         let (since, refusal) = (self.node.outside.clock.now(), self.no_room(vm, needed, room));
-        self.shares.waiting.lock().insert(vm, Lack { needed, since, refusal: refusal.clone() });
+        self.shares.waiting.lock().insert(vm, Lack { needed, since, refusal: refusal.clone(), gave_way: None });
         self.node.events.record(Happening::warning("replica_waits", refusal.to_string()).vm(vm).node(&self.node.name));
         refusal
+    }
+
+    /// Takes no change set that follows `fork` until there is the room that is `needed`: it would only give way again.
+    pub(super) fn record_giving_way(&self, vm: VmId, fork: u64, needed: u64, refusal: Refusal) {
+        let since = self.node.outside.clock.now();
+        self.shares.waiting.lock().insert(vm, Lack { needed, since, refusal, gave_way: Some(fork) });
     }
 
     fn no_room(&self, vm: VmId, needed: u64, room: &Room) -> Refusal {
@@ -178,7 +106,7 @@ impl Replicas {
     }
 
     /// What may still be stored for `vm`; `None` if nothing limits it. `needed` is the room for changes that were refused.
-    fn room(&self, vm: VmId, needed: Option<u64>) -> Option<Room> {
+    pub(super) fn room(&self, vm: VmId, needed: Option<u64>) -> Option<Room> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
         if state.makes_own_points(vm) {
@@ -192,9 +120,9 @@ impl Replicas {
     /// Shortens trails by what `replica` lacks of the room that is `wanted` below each of its limits.
     pub(super) fn give_way(&self, replica: &Replica, wanted: impl Fn(&Limit) -> u64) {
         let state = self.node.state();
-        let Some(folder) = state.rewind_span().and_then(|_| self.folder(&replica.storage, replica.vm.id).ok()) else {
+        if state.rewind_span().is_none() {
             return;
-        };
+        }
         let yield_to = |limit: Limit, room: u64, overdrawn: u64| {
             if let lack @ 1.. = wanted(&limit).saturating_sub(room) {
                 self.shorten_trails(replica, &limit, lack.saturating_add(overdrawn));
@@ -209,24 +137,22 @@ impl Replicas {
         if let Some(room) = of_primary.and_then(|replica| self.beside_others(&state, replica, None)) {
             yield_to(room.limit, room.bytes, 0);
         }
-        if let Some((free, size)) = folder.parent().and_then(space) {
-            // Without a reserve, a session takes a whole step unseen.
-            let room = self.before_reserve(&state, replica).map_or(free.saturating_sub(STEP_MOST), |room| room.bytes);
-            let kept = reserve::of(state.settings_values(), size);
-            yield_to(Limit::Reserve(kept), room, kept.saturating_sub(free));
+        if let Some(balance) = self.balance(replica) {
+            let kept = reserve::of(state.settings_values(), balance.total).max(balance.kept);
+            yield_to(Limit::Reserve(kept), balance.leaving(kept), kept.saturating_sub(balance.free));
         }
     }
 
+    /// The account of the file system of `replica`.
+    pub(super) fn balance(&self, replica: &Replica) -> Option<Balance> {
+        room::balance(&self.folder(&replica.storage, replica.vm.id).ok()?).ok()
+    }
+
     /// The room that leaves the reserve for failovers.
-    fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
-        let folder = self.folder(&replica.storage, replica.vm.id).ok()?;
-        let (free, size) = space(&folder).or_else(|| space(folder.parent()?))?;
-        let kept = Some(reserve::of(state.settings_values(), size)).filter(|kept| *kept > 0)?;
-        let is_beside = |vm: &VmId| state.replicas.get(vm).is_some_and(|one| one.storage == replica.storage);
-        let reserved: u64 =
-            self.shares.reserved.lock().iter().filter(|(vm, _)| is_beside(vm)).map(|(_, bytes)| bytes).sum();
-        let bytes = free.saturating_sub(kept).saturating_sub(reserved);
-        Some(Room { bytes, node: self.node.name.clone(), taken: 0, limit: Limit::Reserve(kept) })
+    pub(super) fn before_reserve(&self, state: &State, replica: &Replica) -> Option<Room> {
+        let balance = self.balance(replica)?;
+        let kept = reserve::of(state.settings_values(), balance.total).max(balance.kept);
+        Some(Room { bytes: balance.leaving(kept), node: self.node.name.clone(), taken: 0, limit: Limit::Reserve(kept) })
     }
 
     /// Refuses `bytes` more for a second copy of `replica` if they would take of the reserve.
@@ -255,13 +181,11 @@ impl Replicas {
     /// The room at each storage location that can be measured.
     pub(crate) fn storage_rooms(&self) -> Vec<StorageRoom> {
         let state = self.node.state();
-        let measured = self.node.config.storage.iter().filter_map(|at| Some((at.name.clone(), space(&at.path)?)));
-        let room = |(storage, (free, size))| StorageRoom {
-            storage,
-            free,
-            reserve: reserve::of(state.settings_values(), size),
+        let measure = |at: &StorageConfig| {
+            let Balance { free, total, .. } = room::balance(&at.path).ok().filter(|_| at.path.exists())?;
+            Some(StorageRoom { storage: at.name.clone(), free, reserve: reserve::of(state.settings_values(), total) })
         };
-        measured.map(room).collect()
+        self.node.config.storage.iter().filter_map(measure).collect()
     }
 
     /// The room on the fullest node that keeps `replica`. The holder decides for its copies, which refuse nothing.
@@ -287,10 +211,9 @@ impl Replicas {
         if others == 0 {
             return None;
         }
-        let (free, size) = space(&self.folder(&replica.storage, replica.vm.id).ok()?)?;
-        let kept = share::kept(size, others);
-        let reserved: u64 = beside().map(|one| self.reserved(one.vm.id)).sum();
-        let bytes = free.saturating_sub(kept).saturating_sub(reserved);
+        let balance = self.balance(replica)?;
+        let kept = share::kept(balance.total, others);
+        let bytes = balance.available().saturating_sub(kept);
         // Far from the end, no folder needs to be measured.
         if bytes >= needed.unwrap_or(STEP_MOST * STEP_PART) {
             return None;
@@ -322,9 +245,4 @@ impl Replicas {
 fn keepers(replica: &Replica) -> impl Iterator<Item = MemberId> {
     let joiner = replica.joiner.map(|joiner| joiner.member);
     replica.in_sync.iter().copied().chain([replica.receiver()]).chain(joiner)
-}
-
-/// The free bytes and the size of the file system of `folder`.
-fn space(folder: &Path) -> Option<(u64, u64)> {
-    durable::free_bytes(folder).ok().zip(durable::total_bytes(folder).ok())
 }

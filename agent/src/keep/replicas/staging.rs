@@ -13,6 +13,7 @@ use landfall_proto::model::Replica;
 use super::Replicas;
 use crate::node::blocking::blocking;
 use landfall_replica::image::durable::{self, fault};
+use landfall_replica::image::room;
 
 /// What is written: as much as a change set of a quiet VM.
 const PROBE_BYTES: usize = 1 << 20;
@@ -56,6 +57,7 @@ impl Replicas {
 }
 
 fn write_probe(folder: &Path) -> Result<(), Refusal> {
+    let _room = room::reserve(folder, "a change set", PROBE_BYTES as u64)?;
     let path = durable::temporary(&folder.join(PROBE));
     let mut file = durable::create(&path)?;
     let written = file.write_all(&vec![0xa5; PROBE_BYTES]).map_err(|error| fault("write", &path, &error));

@@ -93,7 +93,7 @@ fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
 }
 
 /// What the files in a folder take of the disk, with those in the folders within.
-pub(super) fn size_of(folder: &Path) -> u64 {
+pub(crate) fn size_of(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path())),

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Purpose, STALL};
 use crate::keep::replicas::Replicas;
+use crate::keep::replicas::meter::Meter;
 use crate::node::Node;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
@@ -73,7 +74,8 @@ impl Copying<'_> {
         }
         replicas.close(vm).await;
         let began = node.outside.clock.now();
-        let mut copy = Copy { session: node.calls.open(&holder, Alpn::Data, STALL).await? };
+        let mut copy =
+            Copy { session: node.calls.open(&holder, Alpn::Data, STALL).await?, replicas: (*replicas).clone(), vm };
         copy.send(&Hello::Copy { vm, epoch: replica.epoch }).await?;
         let mut import = self.passes(&mut copy).await?;
         let froze = node.outside.clock.now();
@@ -230,6 +232,8 @@ fn open_early(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<Stat
 
 struct Copy {
     session: Session,
+    replicas: Replicas,
+    vm: VmId,
 }
 
 impl Copy {
@@ -318,6 +322,7 @@ impl Copy {
     /// Fetches what a pass still lacks: the listed files, then the logs of the trail.
     async fn fetch(&mut self, mut import: Import) -> Result<Import, Refusal> {
         let mut ahead = 0;
+        let mut meter = Meter::of_copy(self.replicas.clone(), self.vm);
         loop {
             while ahead < PIECES_AHEAD
                 && let Some(step) = import.next_step()
@@ -338,7 +343,11 @@ impl Copy {
                 other => return Err(unexpected(other)),
             };
             ahead -= 1;
-            import = blocking(move || import.feed(&piece).map(|()| import)).await?;
+            (import, meter) = blocking(move || {
+                meter.fill(piece.len() as u64)?;
+                import.feed(&piece).map(|()| (import, meter))
+            })
+            .await?;
         }
     }
 

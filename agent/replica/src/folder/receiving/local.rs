@@ -16,7 +16,9 @@ use landfall_proto::seam::Clock;
 use super::fill::fill_one;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
+use crate::image::extent::data_length;
 use crate::image::index::{HashIndex, IndexWriter};
+use crate::image::room::Allowance;
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
 use crate::image::tree::{self, content_root_of};
@@ -101,8 +103,10 @@ impl ReplicaStore {
         let Pass { number, spec, content, clock } = *pass;
         self.drop_filling(&spec.target)?;
         let writer = self.scratch(spec)?;
+        let mut room = Allowance::new(self.folder(), "a replica")?;
         let filling = self.filling_of(spec)?;
-        let extent = |extent: Extent| fill_one(filling, spec.bytes, &extent);
+        let extent =
+            |extent: Extent| room.take(data_length(&extent)).and_then(|()| fill_one(filling, spec.bytes, &extent));
         let report =
             scan(content, number, Baseline::Zeroes, writer, clock, &mut Taking { extent, before: 0, progress })?;
         self.filling_of(spec)?.base.sync()?;
@@ -154,12 +158,14 @@ impl ReplicaStore {
         let set = ChangeSet { base, tip, disks: roots, taken_at, consistency, stays, resume_at: 0 };
         self.begin(epochs, &set)?;
         let mut extents = 0;
+        let mut room = Allowance::new(self.folder(), "a replica")?;
         if !first {
             for (number, (spec, content)) in (0u16..).zip(disks) {
                 let index = self.baseline(&spec.target)?;
                 let writer = self.scratch(spec)?;
                 let mut append = |extent: Extent| {
                     extents += 1;
+                    room.take(data_length(&extent))?;
                     self.append(epochs, &extent)
                 };
                 let baseline = index.as_ref().map_or(Baseline::Zeroes, Baseline::Index);

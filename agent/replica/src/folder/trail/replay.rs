@@ -21,6 +21,7 @@ use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::index::UNKNOWN;
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
+use crate::image::room::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
 
@@ -200,9 +201,11 @@ impl Replay {
         let mut log = self.leg.open_log(tick).map_err(lost)?;
         let disks = log.change_set().map(|set| set.disks.clone()).unwrap_or_default();
         let sizes: Vec<u64> = disks.iter().map(|(disk, _)| disk.bytes).collect();
+        let mut room = Allowance::new(self.start.layout().folder(), "a rewind point")?;
         while let Some(extent) = log.next_extent().map_err(lost)? {
             extent::check_place(&extent, &sizes).map_err(lost)?;
             if let Some((overlay, written)) = overlays.get_mut(&disks[usize::from(extent.disk)].0.target) {
+                room.take(extent::data_length(&extent))?;
                 overlay.apply(&extent)?;
                 written.push(extent.offset..extent.offset + extent::length(&extent));
             }

@@ -22,7 +22,6 @@ use super::{Failover, Restore};
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 use crate::node::rewind::DEADLINE;
-use crate::send::room::ROOM_KEPT;
 
 /// How long the holder may send nothing: it first reads the hashes of both points.
 const STALL: Duration = Duration::from_secs(300);
@@ -45,7 +44,7 @@ impl Failover {
         let hello = FetchHello { vm, from: prepared.from, to: prepared.to, disks, resume_at: writer.counts().extents };
         let (this, prepared, (arrived, mut parts)) = (self.clone(), prepared.clone(), mpsc::channel(EXTENTS_AHEAD));
         let writing = blocking(move || {
-            let (mut writer, mut unpacker) = (writer.leaving(ROOM_KEPT), Unpacker::default());
+            let (mut writer, mut unpacker) = (writer.leaving(0), Unpacker::default());
             let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
             while let Some(part) = wait(parts.recv()) {
                 match unpacker.whole(part)? {

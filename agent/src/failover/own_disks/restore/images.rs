@@ -1,6 +1,6 @@
 //! The images of a restore: barring and writing them, and the record that outlasts a crash.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
@@ -14,13 +14,16 @@ use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::service::{Image, Terms};
 use landfall_vm::site::Reservation;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{Failover, Restore};
 use crate::decide::failover::own_disks::{Change, Content, Disk};
+use crate::failover::own_disks::growth::Growth;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING, folder_of, half_written, is_half_written};
+use crate::node::work_dir::RESTORES;
 
 const RECORD: &str = "restore.json";
 
@@ -49,9 +52,22 @@ fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
     disks.iter().map(|disk| disk.image.clone()).collect()
 }
 
+/// The log goes first, and durably: the next restore would take it for its own. Blocks.
+fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
+    if log.exists() {
+        durable::remove(log)?;
+        durable::sync_folder(durable::folder_of(log))?;
+    }
+    leftover::remove(folder).map(drop)
+}
+
 impl Failover {
     pub(super) fn restore_log(&self, vm: VmId) -> PathBuf {
-        folder_of(&self.node, vm).join("differences.log")
+        let beside_record = folder_of(&self.node, vm).join("differences.log");
+        let apart = self.node.config.data_dir.join(RESTORES);
+        // A restore that began before the host had a `work_dir` keeps its log.
+        let is_apart = apart.symlink_metadata().is_ok() && !beside_record.exists();
+        if is_apart { apart.join(format!("{vm}.log")) } else { beside_record }
     }
 
     /// Keeps every VM of the site from starting with the images, and opens them. Refused if anything but `vm` uses one.
@@ -105,7 +121,11 @@ impl Failover {
             Ok((disks, volumes))
         })
         .await?;
-        self.plan_disks(super::planning::request(&restore.primary, disks), volumes).await.map(drop)
+        self.change_home(vm, |home| home.growth = Growth::default());
+        let plan = self.plan_disks(super::planning::request(&restore.primary, disks), volumes).await?.plan;
+        let growth = blocking(move || Growth::reserve(&plan)).await?;
+        self.change_home(vm, |home| home.growth = growth);
+        Ok(())
     }
 
     /// Writes what is `prepared`, and tells the guest that it was set back.
@@ -113,10 +133,15 @@ impl Failover {
         let (uses, volumes) = self.take_images(vm, &prepared).await?;
         let generation = uuid::Builder::from_random_bytes(prepared.token.0.to_be_bytes()).into_uuid();
         let this = self.clone();
+        let growth = Mutex::default();
+        self.change_home(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
         blocking(move || {
             durable::replace(&folder_of(&this.node, vm).join(WRITING), b"")?;
             prepared.disks.iter().try_for_each(|disk| {
-                let progress = |offset| this.show_restored(vm, prepared.percent(disk.number, offset));
+                let progress = |offset| {
+                    growth.lock().release_written();
+                    this.show_restored(vm, prepared.percent(disk.number, offset));
+                };
                 disk.write(&this.restore_log(vm), &uses, &volumes, &progress)
             })
         })
@@ -165,8 +190,9 @@ impl Failover {
     /// Begins the record anew, without the differences of an earlier try.
     pub(super) async fn save_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
+        let log = self.restore_log(vm);
         blocking(move || {
-            leftover::remove(&folder)?;
+            remove_restore(&folder, &log)?;
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
             let bytes = serde_json::to_vec(&prepared).map_err(|error| fault("write", &folder, &error.into()))?;
@@ -210,6 +236,7 @@ impl Failover {
             self.lift_bar(vm).await?;
             service.reserve_images(vm, &Reservation { images: Vec::new(), terms: Terms::default() }).await?;
         }
-        blocking(move || leftover::remove(&folder).map(drop)).await
+        let log = self.restore_log(vm);
+        blocking(move || remove_restore(&folder, &log)).await
     }
 }

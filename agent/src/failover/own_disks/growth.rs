@@ -1,0 +1,50 @@
+//! Holds the room by which the images of a plan grow, so that no other VM's plan counts on it. Everything blocks.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::{Class, Refusal};
+use landfall_replica::image::indirect::stored_in;
+use landfall_replica::image::room::{self, Reservation};
+
+use crate::decide::failover::own_disks::{Fate, Plan, left_free};
+
+/// The room of all images of one plan, until it is dropped.
+#[derive(Default)]
+pub(super) struct Growth(Vec<Growing>);
+
+struct Growing {
+    file: PathBuf,
+    allocated_bytes: u64,
+    reservation: Reservation,
+}
+
+/// What `file` takes of its file system.
+pub(super) fn allocated_bytes(file: &Path) -> u64 {
+    std::fs::metadata(file).map_or(0, |found| 512 * found.blocks())
+}
+
+impl Growth {
+    pub(super) fn reserve(plan: &Plan) -> Result<Self, Refusal> {
+        let mut all = Vec::new();
+        for (_, fate) in &plan.fates {
+            let Fate::Written { image, growth: growth @ 1.., .. } = fate else { continue };
+            let file = stored_in(&image.path).to_owned();
+            let mut reservation = room::reserve(&file, "writing it", 0)?;
+            reservation.resize(*growth, left_free(room::balance(&file)?.total)).map_err(|why| {
+                Refusal::new(Class::Refused, "no_room", why.message).remedy("free space there, and repeat the command")
+            })?;
+            all.push(Growing { allocated_bytes: allocated_bytes(&file), file, reservation });
+        }
+        Ok(Self(all))
+    }
+
+    /// Releases the room that the images have taken by now.
+    pub(super) fn release_written(&mut self) {
+        for image in self.0.iter_mut().filter(|image| image.reservation.bytes() > 0) {
+            let grown = allocated_bytes(&image.file).saturating_sub(image.allocated_bytes);
+            image.allocated_bytes += grown;
+            image.reservation.written(grown);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Which room this node needs if a VM leaves it or comes to it. No disk is read for that, and nothing is changed.
+
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Level;
+use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
+use landfall_proto::model::DiskSpec;
+use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::image::durable::folder_of;
+use landfall_replica::image::indirect::stored_in;
+use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, index_bytes, room};
+use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::VmRole;
+
+use super::choice::excluded;
+use super::growth::allocated_bytes;
+use super::survey::file_of;
+use crate::decide::failover::own_disks::left_free;
+use crate::decide::keep::reserve;
+use crate::decide::site::fit;
+use crate::failover::Failover;
+use crate::keep::replicas::files::allocated;
+use crate::keep::replicas::stored::size_of;
+use crate::node::blocking::blocking;
+
+/// The spool with which a sender gets on, if both sites know parts.
+const SPOOL_LEAST: u64 = 16 << 20;
+
+fn sum(load: &VmLoad, bytes: impl Fn(&DiskLoad) -> u64) -> u64 {
+    load.disks.iter().map(bytes).fold(0, u64::saturating_add)
+}
+
+/// The most data in `image`. Blocks.
+fn data_bytes(image: &Image) -> u64 {
+    allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
+}
+
+impl Failover {
+    /// What `vm`, which is on this node, would take along to the site `to`, and the room that its leaving needs here.
+    pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
+        let mut images = self.node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?.images;
+        let state = self.node.state();
+        images.retain(|image| is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target));
+        let this = self.clone();
+        blocking(move || {
+            let load = VmLoad { vm, disks: images.iter().map(|image| this.load_of(&state, vm, image)).collect() };
+            let mut needs = Vec::new();
+            if state.vm(vm).is_failed_over() {
+                let level = state.peers.get(&to).map_or(Level::FIRST, |peer| peer.list.level.0).min(state.level);
+                let unsent = sum(&load, |disk| disk.written_bytes);
+                let passing_bytes = if level >= Level(7) { unsent.min(SPOOL_LEAST) } else { unsent };
+                needs.push(RoomNeed { passing_bytes, ..this.need_of_indexes(&load)? });
+            } else if let Some(folder) = this.folder_for(&state, vm, &to) {
+                // Afterwards its disks become a replica here.
+                let bytes = sum(&load, |disk| disk.data_bytes).saturating_sub(size_of(&folder));
+                needs.push(this.need_of_replica(&state, &folder, bytes)?);
+            }
+            Ok((load, needs))
+        })
+        .await
+    }
+
+    /// Blocks.
+    fn load_of(&self, state: &State, vm: VmId, image: &Image) -> DiskLoad {
+        let record = state.vm(vm);
+        let at_failover = || {
+            let folder = self.replicas.folder(&record.replica?.storage, vm).ok()?;
+            let manifest = manifest_of(&folder, vm)?;
+            let disk = manifest.point(record.promotion?.point.sequence)?.disk(&image.target)?;
+            allocated(&Image { path: folder.join(&disk.file), format: ImageFormat::Qcow2, ..image.clone() })
+        };
+        let written = match (allocated(image), at_failover()) {
+            // After a restart on another host, some of the writes are in the points below the image.
+            (Some(now), Some(then)) => now.saturating_sub(then),
+            (Some(_), None) => allocated_bytes(&image.path),
+            (None, _) => image.bytes,
+        };
+        DiskLoad {
+            disk: DiskSpec { target: image.target.clone(), bytes: image.bytes },
+            data_bytes: data_bytes(image),
+            written_bytes: written.min(image.bytes),
+        }
+    }
+
+    /// The room that the VM of `load` needs on this node, if it comes from the site `from`.
+    pub(crate) async fn needs_of_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
+        let vm = load.vm;
+        let state = self.node.state();
+        let old = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+            Some(report) => report.images,
+            None => {
+                let recorded = self.old_images(vm).await?.filter(|old| Some(old.left_by) == state.left_by(vm));
+                recorded.map(|old| old.images()).unwrap_or_default()
+            }
+        };
+        let own = self.own_images(vm, &old);
+        let comes_home = state.vm(vm).is_home || state.vm(vm).spec().is_none();
+        let is_new = |disk: &DiskLoad| own.iter().all(|image| image.target != disk.disk.target);
+        let gets_new = comes_home && load.disks.iter().any(is_new) && self.node.vms.defines_vms().await?;
+        let pool = if gets_new { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
+        let this = self.clone();
+        blocking(move || {
+            let mut needs = vec![this.need_of_indexes(&load)?];
+            if let Some(folder) = this.folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm)) {
+                // The old disks become a point, and the differences are staged before they become the next.
+                let old_of = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
+                let base = sum(&load, |disk| old_of(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
+                let passing_bytes = sum(&load, |disk| old_of(disk).map_or(0, |_| disk.written_bytes));
+                let bytes = base.saturating_sub(size_of(&folder)).saturating_add(passing_bytes);
+                needs.push(RoomNeed { passing_bytes, ..this.need_of_replica(&state, &folder, bytes)? });
+            }
+            let beside = own.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
+            let place = beside.or(pool.as_deref()).filter(|_| gets_new);
+            for disk in load.disks.iter().filter(|disk| !excluded(&state, vm).contains(&disk.disk.target)) {
+                let Some(image) = own.iter().find(|image| image.target == disk.disk.target) else {
+                    needs.extend(place.map(|folder| this.need(folder, disk.data_bytes, left_free)).transpose()?);
+                    continue;
+                };
+                // A volume does not grow. The plan of the VM's disks names an image that cannot be used.
+                if let Ok(Some(file)) = file_of(image) {
+                    needs.push(this.need(folder_of(stored_in(&image.path)), fit::growth(disk, &file), left_free)?);
+                }
+            }
+            Ok(fit::add_up(needs))
+        })
+        .await
+    }
+
+    /// Where the replica of `vm` would be, if `primary` sent it here.
+    fn folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
+        self.replicas.folder(&state.permit(primary).ok()?.storage, vm).ok()
+    }
+
+    fn need_of_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {
+        self.need(folder_of(folder), bytes, |total| reserve::of(state.settings_values(), total))
+    }
+
+    /// The indexes with which this node would send the VM, as far as it does not have them.
+    fn need_of_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
+        let folder = self.senders.folder(load.vm);
+        let bytes = sum(load, |disk| index_bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes));
+        self.need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
+    }
+
+    /// `left` says what stays free of a file system of some size. Blocks.
+    fn need(&self, folder: &Path, lasting_bytes: u64, left: impl Fn(u64) -> u64) -> Result<RoomNeed, Refusal> {
+        let balance = room::balance(folder)?;
+        Ok(RoomNeed {
+            node: self.node.name.clone(),
+            file_system: balance.file_system.device,
+            folder: folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy().into_owned(),
+            available_bytes: balance.leaving(left(balance.total)),
+            lasting_bytes,
+            passing_bytes: 0,
+        })
+    }
+}

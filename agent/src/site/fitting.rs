@@ -1,0 +1,105 @@
+//! Asks the nodes of both sites which room a move or a failback needs, before anything of it is committed.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::message::room::{RoomNeed, VmLoad};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
+use landfall_store::State;
+
+use super::arriving::host_for;
+use super::large::in_turns;
+use super::moving::DEADLINE;
+use super::{ask_node, ask_peer};
+use crate::decide::keep::placement::NodeState;
+use crate::decide::site::fit;
+use crate::node::answers::{fits, mismatched};
+use crate::node::{question, sight};
+use crate::vms::parts::Parts;
+use crate::vms::status::census::census;
+
+/// The first level at which a node can be asked.
+const SINCE: Level = Level(7);
+
+/// Adds to the `plan` of the site that the VMs leave what does not fit, and what could not be checked.
+pub(super) async fn check(parts: &Parts, state: &State, plan: &mut RunPlan) {
+    let peer = plan.run.peer.clone();
+    let local = census(&parts.node).await.local;
+    let ask = async |vm: VmId| {
+        let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
+        let host = host.filter(|host| *host == parts.node.me || state.level >= SINCE)?;
+        ask_node(parts, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
+    };
+    let mut loads = Vec::new();
+    let mut needs = Vec::new();
+    for answer in in_turns(plan.run.taking_part().map(|row| ask(row.vm)).collect()).await {
+        if let Some(MemberAnswer::Departure(_, load, here)) = answer {
+            loads.push(load);
+            needs.extend(here);
+        }
+    }
+    if let unknown @ 1.. = plan.run.taking_part().count() - loads.len() {
+        let why = "their hosts do not answer, or this site has a host with an older version";
+        plan.warnings.push(format!("the room for {unknown} of the VMs is not checked: {why}"));
+    }
+    let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
+    match needs_at(parts, state, &peer, loads).await {
+        Ok(needs) => shortages.extend(fit::shortages(&peer, needs)),
+        Err(why) => plan.warnings.push(format!("the room at {peer} is not checked: {why}")),
+    }
+    match fit::refusal(&shortages) {
+        Some(refusal) if plan.run.options.force => plan.warnings.push(refusal.message),
+        refusal => plan.blockers.extend(refusal),
+    }
+}
+
+async fn needs_at(parts: &Parts, state: &State, peer: &Fqdn, mut loads: Vec<VmLoad>) -> Result<Vec<RoomNeed>, String> {
+    if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < SINCE) {
+        return Err("it runs an older version".to_owned());
+    }
+    let mut needs = Vec::new();
+    while !loads.is_empty() {
+        let count = fits(&loads).max(1);
+        let asked = question::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
+        match ask_peer(&parts.node, peer, &asked, DEADLINE / 2).await.map_err(|why| why.message)? {
+            SiteAnswer::Needs(_, some) => needs.extend(some),
+            _ => return Err(mismatched(peer.as_str()).message),
+        }
+    }
+    Ok(needs)
+}
+
+/// The room that this site needs for the VMs that would come from the site `from`.
+pub(super) async fn needs_here(parts: &Parts, from: &Fqdn, loads: Vec<VmLoad>) -> Result<Vec<RoomNeed>, Refusal> {
+    let state = parts.node.state();
+    let storage = state.permit(from)?.storage;
+    let candidates = sight::candidates(&parts.node, VmId(uuid::Uuid::nil()));
+    let usable = candidates.iter().filter(|one| one.state == NodeState::Up && !one.drained);
+    let mut free: BTreeMap<MemberId, u64> = usable
+        .filter_map(|one| Some((one.member, one.rooms.iter().find(|room| room.name == storage)?.free_bytes)))
+        .collect();
+    let mut asked = Vec::new();
+    for load in loads {
+        let vm = state.vm(load.vm);
+        // A site learns nothing of the VMs of others.
+        if vm.peer().is_some_and(|peer| peer != from) && !state.may_claim_branch(vm.id, from) {
+            continue;
+        }
+        // One that has no host yet will be placed where there is room.
+        let host = host_for(parts, &state, &vm).or_else(|| {
+            let (host, bytes) = free.iter_mut().max_by_key(|(_, bytes)| **bytes)?;
+            *bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(*bytes, u64::saturating_sub);
+            Some(*host)
+        });
+        let request = MemberRequest::Arrival(Form, load, from.clone());
+        asked.extend(host.map(|host| ask_node(parts, host, request, DEADLINE / 4)));
+    }
+    let mut needs = Vec::new();
+    for answer in in_turns(asked).await {
+        let MemberAnswer::Arrival(_, some) = answer? else { return Err(mismatched("a host")) };
+        needs.extend(some);
+    }
+    Ok(fit::add_up(needs))
+}

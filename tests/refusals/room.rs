@@ -1,0 +1,205 @@
+//! One account of room: writers share it, `work_dir` relieves it, guests come first, and a run that cannot fit is refused.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use landfall_kit::content::random_bytes;
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
+use landfall_kit::say_skipped;
+use landfall_replica::image::room::{self, Allowance, StateRoom};
+use landfall_replica::image::{ChangeSetWriter, extent};
+
+use crate::small_disk::{Small, newest, start};
+use crate::{LONG, SOON, cluster};
+
+const MIB: u64 = 1 << 20;
+
+fn small(at: &Path) -> Option<Small<'_>> {
+    let mounted = Small::mount(at);
+    if mounted.is_none() {
+        say_skipped("the account of room", "only root can mount a small file system");
+    }
+    mounted
+}
+
+fn sites() -> [Cluster; 2] {
+    [cluster("P", &["p1"]).create(), cluster("R", &["r1"]).create()]
+}
+
+/// Starts both sites, and replicates VMs with an empty thin disk of 16 MiB. Returns those disks.
+fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf; N] {
+    [p, r].into_iter().for_each(start);
+    pair(p, r);
+    for site in [p, r] {
+        site.first().cli(["settings", "set", "replication_enabled=true"]);
+    }
+    vms.map(|vm| {
+        let disk = VmFolder::new(vm).disk("vda", MIB, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
+        File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
+        let enable = ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--timeout", "120s"];
+        eventually(SOON, "the VM to be found and enabled", || p.first().try_cli(enable));
+        arrives(r.first(), vm, &fs::read(&disk).unwrap());
+        disk
+    })
+}
+
+/// Writes 12 MiB, and returns the whole content.
+fn write(disk: &Path, seed: u64) -> Vec<u8> {
+    File::options().write(true).open(disk).unwrap().write_all_at(&random_bytes(12 << 20, seed), 2 * MIB).unwrap();
+    fs::read(disk).unwrap()
+}
+
+#[track_caller]
+fn arrives(node: &Node, vm: &str, content: &[u8]) {
+    eventually(LONG, "the content to be the newest point", || {
+        let folder = tempfile::tempdir().unwrap();
+        node.try_cli(["point", "export", vm, &folder.path().to_string_lossy()]).is_ok()
+            && fs::read(folder.path().join("vda.raw")).unwrap() == content
+    });
+}
+
+/// Fails `vm` over to the site of `node`, and returns its disk there.
+fn fail_over(node: &Node, vm: &str) -> PathBuf {
+    node.cli(["failover", "unplanned", vm, "--force", "--yes"]);
+    let folder = node.storage_path().join(node.cli(["vm", "show", vm])["uuid"].as_str().unwrap());
+    eventually(LONG, "its image", || {
+        let mut images = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path().join("images/vda.raw"));
+        images.find(|image| image.exists()).ok_or("none")
+    })
+}
+
+#[test]
+fn no_two_writers_get_the_same_room_and_none_gets_that_of_the_state() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path();
+    let Some(_small) = small(path) else { return };
+    let _state = StateRoom::keep(&path.join("data")).unwrap();
+    assert_eq!(room::available(path), Ok(32 * MIB));
+    let mut granted: Vec<_> = std::thread::scope(|scope| {
+        let writers: Vec<_> = (0..8).map(|_| scope.spawn(|| room::reserve(path, "a fold", 10 * MIB))).collect();
+        writers.into_iter().filter_map(|writer| writer.join().unwrap().ok()).collect()
+    });
+    assert_eq!(granted.len(), 3);
+    let refusal = room::reserve(path, "a fold", 3 * MIB).unwrap_err();
+    assert!(refusal.message.contains("has 130 MiB free, but a fold needs 3 MiB, and 128 MiB are kept"), "{refusal}");
+    assert!(Allowance::new(path, "a copy").unwrap().take(3 * MIB).is_err());
+    let spool = || {
+        let mut writer = ChangeSetWriter::create(&path.join("spool"), None).unwrap().leaving(0);
+        writer.append(&extent::data(0, 0, vec![1; 4096])).unwrap();
+        writer
+    };
+    assert!(spool().lacks().is_some());
+
+    fs::write(path.join("fold"), vec![1; 4 << 20]).unwrap();
+    granted[0].written(4 * MIB);
+    assert_eq!(room::available(path), Ok(2 * MIB));
+    granted.clear();
+    let mut writer = spool();
+    assert!(room::balance(path).unwrap().reserved > 0);
+    writer.seal(None).unwrap();
+    assert_eq!(room::balance(path).unwrap().reserved, 0);
+}
+
+#[test]
+fn a_host_with_indexes_gets_a_work_dir_and_needs_no_more_room_in_its_data_dir() {
+    let [p, r] = sites();
+    let p1 = p.first();
+    let data_dir = p1.data_dir();
+    let Some(root) = small(&data_dir) else { return };
+    let [disk] = protect(&p, &r, ["work"]);
+    let first = fs::read(&disk).unwrap();
+    let point = p1.cli(["point", "create", "work"])["point"].to_string();
+    let file = fs::read_to_string(p1.config_file()).unwrap();
+    let work_dir = p1.folder().join("work");
+    let restart_with = |line: String| {
+        fs::write(p1.config_file(), format!("{line}\n{file}")).unwrap();
+        p1.restart_agent();
+        p1.wait_ready();
+    };
+    restart_with(format!("work_dir = {work_dir:?}"));
+    assert!(format!("{:?}", p1.events()).contains("work_dir_unusable") && !work_dir.exists());
+
+    fs::create_dir(&work_dir).unwrap();
+    root.leave(100 * MIB);
+    restart_with(format!("work_dir = {work_dir:?}"));
+    arrives(r.first(), "work", &write(&disk, 2));
+    p1.cli(["vm", "restore", "work", "--point", &point, "--yes"]);
+    assert!(fs::read(&disk).unwrap() == first);
+    eventually(LONG, "the log to go", || fs::read_dir(work_dir.join("restores-of-p1")).unwrap().count() == 0);
+
+    root.enlarge();
+    restart_with(String::new());
+    assert_eq!(fs::read_dir(&work_dir).unwrap().count(), 0);
+    arrives(r.first(), "work", &write(&disk, 3));
+}
+
+#[test]
+fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
+    let p = cluster("P", &["p1"]).create();
+    let r = cluster("R", &["r1", "r2"]).create();
+    let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
+    let [Some(one), Some(two)] = storages.each_ref().map(|path| small(path)) else { return };
+    protect(&p, &r, ["work"]);
+    let has_copies = || r.first().cli(["vm", "show", "work"])["in_sync"].as_array().map(Vec::len) == Some(2);
+    eventually(LONG, "a second copy", has_copies);
+    p.first().lose();
+    let host = r.node(r.first().cli(["vm", "locate", "work"])["node"].as_str().unwrap());
+    let storage = if host.name() == "r1" { &one } else { &two };
+    let disk = fail_over(host, "work");
+    let labelled = write(&disk, 2);
+    arrives(host, "work", &labelled);
+    host.cli(["point", "create", "work", "--label", "monday"]);
+    let content = write(&disk, 3);
+    arrives(host, "work", &content);
+    let last = newest(host);
+
+    storage.leave(MIB);
+    eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points there"));
+    assert!(room::available(&host.storage_path()).unwrap() > 12 * MIB);
+    assert!(format!("{:?}", host.events()).contains("points_gave_way"));
+    arrives(host, "work", &labelled);
+    assert!(newest(host) > last && has_copies() && fs::read(&disk).unwrap() == content);
+
+    storage.enlarge();
+    arrives(host, "work", &content);
+    eventually(LONG, "the second copy again", has_copies);
+}
+
+#[test]
+fn a_failback_or_move_that_does_not_fit_is_refused_before_it_changes_anything() {
+    let [p, r] = sites();
+    let [p1, r1] = [p.first(), r.first()];
+    let folders = [p1.vm_path(), p1.storage_path()];
+    let [Some(pool), Some(storage)] = folders.each_ref().map(|path| small(path)) else { return };
+    let [pool_name, storage_name] = folders.each_ref().map(|path| path.to_string_lossy());
+    let disks = protect(&p, &r, ["db", "web"]);
+    let no_room = |node: &Node, verb: &str| {
+        eventually(LONG, "the refusal", || {
+            let failure = node.try_cli(["site", verb, "--yes"]).unwrap_err();
+            if failure.code == "no_room" { Ok(failure.message) } else { Err(failure.to_string()) }
+        })
+    };
+    storage.leave(3 * MIB / 2);
+    assert!(no_room(p1, "move").contains(&*storage_name));
+
+    let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
+    // Each has room for one VM.
+    pool.leave(18 * MIB);
+    storage.leave(32 * MIB);
+    for node in [r1, p1] {
+        let message = no_room(node, "failback");
+        assert!(message.contains(&*pool_name) && message.contains(&*storage_name), "{message}");
+    }
+    assert_eq!(fs::read_dir(&folders[1]).unwrap().filter(|one| one.as_ref().unwrap().path().is_dir()).count(), 0);
+    assert!(r1.try_cli(["site", "report"]).is_err(), "a run has begun");
+    for option in ["--except=db", "--overcommit"] {
+        assert_eq!(r1.cli(["site", "failback", "--dry-run", option])["blockers"], serde_json::json!([]));
+    }
+
+    // What the plan asks for is enough.
+    pool.leave(26 * MIB);
+    storage.leave(44 * MIB);
+    let done = r1.call_within(3 * LONG, ["site", "failback", "--yes"]);
+    assert!(done.code == Some(0) && disks.map(|disk| fs::read(disk).unwrap()) == contents, "{done}");
+}
