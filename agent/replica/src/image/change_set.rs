@@ -31,6 +31,8 @@ pub(crate) const HEADER_BYTES: u64 = 128 * 1024;
 pub(super) const HEAD_BYTES: usize = 64;
 const MAGIC: [u8; 8] = *b"LFCHANGE";
 const VERSION: u32 = 1;
+/// That of a part, and of what follows one. An older program must not take it for a point.
+const VERSION_OF_PARTS: u32 = 2;
 /// Bytes before the JSON: magic, version, length, check.
 pub(super) const FIXED: usize = 48;
 /// What a writer or reader holds in memory. Longer extents pass it by, which saves a copy.
@@ -130,7 +132,8 @@ fn encode_header(change_set: Option<&ChangeSet>, path: &Path) -> Result<Vec<u8>,
     }
     let mut bytes = Vec::with_capacity(FIXED + json.len());
     bytes.extend_from_slice(&MAGIC);
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
+    let has_part = change_set.is_some_and(|set| set.tip.is_part() || set.base.is_some_and(|base| base.is_part()));
+    bytes.extend_from_slice(&if has_part { VERSION_OF_PARTS } else { VERSION }.to_le_bytes());
     bytes.extend_from_slice(&(json.len() as u32).to_le_bytes());
     let check = *blake3::Hasher::new().update(&bytes).update(&json).finalize().as_bytes();
     bytes.extend_from_slice(&check);
@@ -143,7 +146,8 @@ fn decode_header(bytes: &[u8]) -> Option<Option<ChangeSet>> {
     let length = bytes.get(12..16)?.try_into().map_or(0, u32::from_le_bytes) as usize;
     let json = bytes.get(FIXED..FIXED.checked_add(length)?)?;
     let check = *blake3::Hasher::new().update(&bytes[..16]).update(json).finalize().as_bytes();
-    if bytes[..8] != MAGIC || bytes[8..12] != VERSION.to_le_bytes() || bytes[16..FIXED] != check {
+    let is_known = [VERSION, VERSION_OF_PARTS].iter().any(|version| bytes[8..12] == version.to_le_bytes());
+    if bytes[..8] != MAGIC || !is_known || bytes[16..FIXED] != check {
         return None;
     }
     if json.is_empty() { Some(None) } else { serde_json::from_slice(json).ok().map(Some) }
@@ -210,7 +214,12 @@ impl ChangeSetWriter {
     /// Goes on where an earlier writer of `path` got to, at extent `keep` at most: what is behind it, and what a crash
     /// tore, is cut off, and what is kept is synced.
     pub fn resume(path: &Path, keep: u64) -> Result<(Self, Inspection), Refusal> {
-        let found = inspect_up_to(path, keep)?;
+        Self::resume_beating(path, keep, &|| ())
+    }
+
+    /// The same, with a `beat` for each extent that is read.
+    pub(crate) fn resume_beating(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<(Self, Inspection), Refusal> {
+        let found = inspect_up_to(path, keep, beat)?;
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
         if !found.complete {
             file.set_len(found.end).map_err(|error| fault("cut", path, &error))?;
@@ -405,10 +414,10 @@ impl ChangeSetReader {
 
 /// Reads a change set's file through and says how far it can be used. Blocks.
 pub fn inspect(path: &Path) -> Result<Inspection, Refusal> {
-    inspect_up_to(path, u64::MAX)
+    inspect_up_to(path, u64::MAX, &|| ())
 }
 
-fn inspect_up_to(path: &Path, keep: u64) -> Result<Inspection, Refusal> {
+fn inspect_up_to(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<Inspection, Refusal> {
     let mut reader = ChangeSetReader::open(path)?;
     let mut found = Inspection {
         change_set: reader.change_set.clone(),
@@ -426,6 +435,7 @@ fn inspect_up_to(path: &Path, keep: u64) -> Result<Inspection, Refusal> {
         if found.counts.extents == keep || reader.body(&head)?.is_none() {
             return Ok(found);
         }
+        beat();
         found.counts.extents += 1;
         found.counts.bytes += head.length;
         found.order.passed(head.disk, head.offset.saturating_add(head.length));

@@ -15,7 +15,7 @@ use landfall_proto::refusal::Class;
 use super::tree::{self, BLOCK_BYTES, Hash};
 
 /// The sizes of nodes that are compared, largest first: 256 and 16 of the next fit one.
-const LEVELS: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
+pub(super) const LEVELS: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
 /// The most ranges that are kept; past it neighbouring ones are joined to coarser ones (4 MiB of memory).
 const RANGES_MAX: usize = 262_144;
 

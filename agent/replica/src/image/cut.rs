@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use landfall_proto::Refusal;
 
+use super::blocks::Blocks;
 use super::hashes::REGIONS_AHEAD;
 use super::index::{HashIndex, UNKNOWN};
 use super::regions::REGION_BLOCKS;
@@ -20,6 +21,15 @@ pub fn cut_end(
     content: &dyn Readable,
     index: &HashIndex,
     written: &[Range<u64>],
+) -> Result<Option<Range<u64>>, Refusal> {
+    cut_end_outside(content, index, &written.iter().cloned().collect())
+}
+
+/// As [`cut_end`], for any number of `written` blocks.
+pub fn cut_end_outside(
+    content: &dyn Readable,
+    index: &HashIndex,
+    written: &Blocks,
 ) -> Result<Option<Range<u64>>, Refusal> {
     let bytes = index.disk_bytes();
     let is_intact_before = |end: u64| -> Result<bool, Refusal> {
@@ -40,11 +50,8 @@ pub fn cut_end(
 }
 
 /// The last block before the block `end` that is not zero in `index` and lies outside of `written`, with its hash.
-fn last_data(index: &HashIndex, written: &[Range<u64>], end: u64) -> Result<Option<(u64, Hash)>, Refusal> {
-    let are_written = |first: u64, end: u64| {
-        let range = written.get(written.partition_point(|range| range.end <= first * BLOCK_BYTES));
-        range.is_some_and(|range| range.start <= first * BLOCK_BYTES && range.end > (end - 1) * BLOCK_BYTES)
-    };
+fn last_data(index: &HashIndex, written: &Blocks, end: u64) -> Result<Option<(u64, Hash)>, Refusal> {
+    let are_written = |first: u64, end: u64| written.covers(first * BLOCK_BYTES..end * BLOCK_BYTES);
     let regions = end.div_ceil(REGION_BLOCKS);
     for part in (0..regions.div_ceil(REGIONS_AHEAD)).rev() {
         let from = part * REGIONS_AHEAD;

@@ -18,7 +18,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
@@ -129,6 +129,11 @@ impl HashIndex {
     /// The size of the disk that it describes.
     pub fn disk_bytes(&self) -> u64 {
         self.disk_bytes
+    }
+
+    /// What its file takes of the file system.
+    pub fn stored_bytes(&self) -> Result<u64, Refusal> {
+        Ok(512 * self.file.metadata().map_err(|error| fault("inspect", &self.path, &error))?.blocks())
     }
 
     /// The size of its nodes.

@@ -17,7 +17,9 @@ use landfall_proto::id::{DiskTarget, Root};
 use super::durable::{self, fault};
 use super::index::{HashIndex, IndexWriter};
 use super::index_update::{IndexUpdate, carry_out, read_log};
+use super::regions::{self, REGION_BLOCKS};
 use super::tree::BLOCK_BYTES;
+use super::zeroes;
 
 /// A folder of a sender's indexes, each named by its disk and the root that it describes.
 #[derive(Clone, Debug)]
@@ -148,6 +150,18 @@ impl IndexFolder {
     /// Begins an index of `target`, to be given its name by [`IndexFolder::keep`].
     pub fn begin(&self, target: &DiskTarget, disk_bytes: u64) -> Result<IndexWriter, Refusal> {
         IndexWriter::create_sparse(&self.fuzzy_path(target), disk_bytes)
+    }
+
+    /// Keeps an index of `target` as a disk of zeroes, and returns its root.
+    pub fn keep_zeroes(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Root, Refusal> {
+        let mut writer = self.begin(target, disk_bytes)?;
+        let whole = regions::count(disk_bytes);
+        (0..whole).try_for_each(|number| writer.push_hole(zeroes::region(number)))?;
+        for block in whole * REGION_BLOCKS..disk_bytes.div_ceil(BLOCK_BYTES) {
+            writer.push(zeroes::node(disk_bytes, BLOCK_BYTES, block))?;
+        }
+        let root = writer.finish()?;
+        self.keep(target, &root).map(|()| root)
     }
 
     /// Names the index of `target` that was finished last after the root that it describes.

@@ -27,6 +27,7 @@ use super::hashes::REGIONS_AHEAD;
 use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
+use super::zeroes;
 
 const MAGIC: [u8; 8] = *b"LFREDO01";
 const END: u64 = u64::MAX;
@@ -82,6 +83,11 @@ impl<'a> IndexUpdate<'a> {
         self.index
     }
 
+    /// The length of the log so far.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.check.count()
+    }
+
     fn write(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
         self.check.update(bytes);
         self.log.write_all(bytes).map_err(|error| fault("write", &self.path, &error))
@@ -100,7 +106,11 @@ impl<'a> IndexUpdate<'a> {
             self.merge_changing()?;
             self.merge_until(number)?;
             let region = self.next_region()?;
-            let hashes = self.index.read(number * REGION_BLOCKS, REGION_BLOCKS)?;
+            let hashes = match region.hole_hash() {
+                // Only the blocks that stay zeroes are hashed, once the region is done.
+                Some(_) => vec![UNKNOWN; REGION_BLOCKS as usize],
+                None => self.index.read(number * REGION_BLOCKS, REGION_BLOCKS)?,
+            };
             self.changing = Some(Changing { number, region, hashes, blocks: Vec::new() });
         }
         if let Some(changing) = &mut self.changing {
@@ -135,13 +145,16 @@ impl<'a> IndexUpdate<'a> {
     }
 
     fn merge_changing(&mut self) -> Result<(), Refusal> {
-        let Some(Changing { number, region, hashes, blocks }) = self.changing.take() else { return Ok(()) };
+        let Some(Changing { number, region, mut hashes, blocks }) = self.changing.take() else { return Ok(()) };
         let (first, mut holes) = (number * REGION_BLOCKS, region.holes);
         for block in &blocks {
             holes &= !(1 << (*block as u64 * BLOCK_BYTES / LEAF_BYTES));
         }
         if region.hole_hash().is_some() {
             // The index has no hashes of its blocks yet.
+            for (block, hash) in (first..).zip(&mut hashes).filter(|(_, hash)| **hash == UNKNOWN) {
+                *hash = zeroes::node(self.index.disk_bytes(), BLOCK_BYTES, block);
+            }
             self.overwrite(self.index.place(first), hashes.as_flattened())?;
         } else {
             for run in blocks.chunk_by(|one, next| one + 1 == *next) {

@@ -5,10 +5,10 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use landfall_proto::model::Overlap;
 
-use super::HashIndex;
 use super::index::UNKNOWN;
 use super::regions::REGION_BYTES;
 use super::tree::BLOCK_BYTES;
+use super::{Blocks, HashIndex};
 
 const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
 
@@ -16,11 +16,13 @@ impl HashIndex {
     /// Whether enough of the data that this index of blocks describes lies outside the `changed` ranges, which are in
     /// order. Blocks until it has found enough.
     pub fn keeps_data(&self, changed: &[Range<u64>]) -> Result<bool, Refusal> {
-        let mut lacking = Overlap::least_kept(changed.iter().map(|range| range.end - range.start).sum());
-        let is_changed = |offset: u64| {
-            let next = changed.partition_point(|range| range.end <= offset);
-            changed.get(next).is_some_and(|range| range.start <= offset)
-        };
+        self.keeps_data_outside(&changed.iter().cloned().collect())
+    }
+
+    /// As [`HashIndex::keeps_data`], for any number of `changed` blocks.
+    pub fn keeps_data_outside(&self, changed: &Blocks) -> Result<bool, Refusal> {
+        let mut lacking = Overlap::least_kept(changed.bytes());
+        let is_changed = |offset: u64| changed.covers(offset..offset + 1);
         for region in 0..self.disk_bytes().div_ceil(REGION_BYTES) {
             if lacking == 0 {
                 break;

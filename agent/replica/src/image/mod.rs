@@ -5,12 +5,14 @@
 //!                              |
 //!                              +---> Extents --> ChangeSetWriter (spool) --> the session
 //!   HashIndex + what was written since --scan_ranges--> IndexUpdate, Extents
-//!   HashIndex + the holder's hashes --Comparison--> ranges --send_ranges--> Extents
+//!   HashIndex + the holder's hashes --Alignment--> Blocks --scan_part--> IndexUpdate, Extents
 //! ```
 //!
 //! Every function here that takes a path, a file or a [`Readable`] blocks on disk IO: call it where blocking is
 //! allowed. Only [`tree`], [`compare`] and [`skip`] never do. Nothing here knows of sessions, VMs' states or points.
 
+pub mod align;
+mod blocks;
 pub mod change_set;
 pub(crate) mod clusters;
 pub mod compare;
@@ -36,6 +38,7 @@ pub mod mounts;
 pub mod nbd;
 mod nbd_handshake;
 mod nbd_reply;
+mod part;
 pub(crate) mod pieces;
 pub mod qcow2;
 pub mod qemu;
@@ -69,17 +72,19 @@ pub(crate) mod test_disk;
 #[cfg(test)]
 mod tests;
 
+pub use blocks::Blocks;
 pub use change_set::{ChangeSetReader, ChangeSetWriter, Inspection, inspect};
 pub use compare::{Comparison, Question, Ranges};
-pub use cut::cut_end;
+pub use cut::{cut_end, cut_end_outside};
 pub use direct::DirectFile;
 pub use file::{Image, ImageFormat};
 pub use index::{HashIndex, IndexWriter};
 pub use index_folder::IndexFolder;
 pub use index_update::IndexUpdate;
 pub use nbd::Export;
+pub use part::{Budget, scan_part};
 pub use regions::{data_bytes, index_bytes};
-pub use scan::{Baseline, Delta, ExtentSink, ScanReport, scan, scan_ranges, search, send_ranges};
+pub use scan::{Baseline, Delta, ExtentSink, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
 // The name under which it was released.
 #[doc(hidden)]

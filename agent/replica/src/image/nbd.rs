@@ -276,18 +276,24 @@ impl Nbd {
 
     /// What was written since the mark, in whole blocks; it may be more. `None` where the server does not know.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
-        let Some(changed) = self.agreed.changed else { return Ok(None) };
-        let (mut ranges, mut at) = (Ranges::new(self.agreed.bytes), 0);
+        let mut ranges = Ranges::new(self.agreed.bytes);
+        Ok(self.each_changed(&mut |range| ranges.push(range))?.then(|| ranges.finish()))
+    }
+
+    /// Hands out exactly what the server's bitmap names. Returns whether it has one.
+    pub fn each_changed(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
+        let Some(changed) = self.agreed.changed else { return Ok(false) };
+        let mut at = 0;
         while at < self.agreed.bytes {
             for (length, flags) in self.extents(changed, at)? {
                 let end = (at + u64::from(length)).min(self.agreed.bytes);
                 if flags != 0 && at < end {
-                    ranges.push(at..end);
+                    each(at..end);
                 }
                 at = end;
             }
         }
-        Ok(Some(ranges.finish()))
+        Ok(true)
     }
 }
 

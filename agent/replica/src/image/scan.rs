@@ -1,11 +1,7 @@
 //! One pass over a disk: read, hash, write the new index, and say what changed.
 //!
 //! The scan of a disk that stands still gives its root and exactly the changes since the baseline; that of a running
-//! one is fuzzy: its index describes what was read, which is no instant. For a VM that can only be stopped, not cloned:
-//!
-//! 1. while it runs, scan into a fuzzy index, send the differences ([`send_ranges`] patches the index with what was
-//!    really sent, [`HashIndex::forget`] marks what the holder has of its own);
-//! 2. frozen, scan against that index and spool what is left; thaw; send.
+//! one is fuzzy: its index describes what was read, which is no instant.
 //!
 //! Where it is known what was written since the baseline, only that is read ([`scan_ranges`]).
 //!
@@ -154,10 +150,18 @@ pub fn scan_ranges(
     update: &mut IndexUpdate<'_>,
     sink: &mut dyn ExtentSink,
 ) -> Result<Delta, Refusal> {
-    let (bytes, baseline) = (content.bytes(), Baseline::Index(update.index()));
+    let index = update.index();
     let (mut out, mut delta) = (Coalescer { disk, pending: None, sink }, Delta::default());
-    let work = |piece: &Piece<'_>| find_out(piece, baseline, bytes, Expect::Changed);
-    pieces(content, ranges, true, &work, &mut |piece, found| {
+    let work = |piece: &Piece<'_>| {
+        // All of a first copy lies in holes of the index, whose blocks would have to be hashed just to differ.
+        let was_hole = piece.length <= REGION_BYTES && index.region(piece.offset / REGION_BYTES)?.hole_hash().is_some();
+        let baseline = if was_hole { Baseline::Zeroes } else { Baseline::Index(index) };
+        match was_hole && piece.data.is_none_or(is_zero) {
+            true => Ok((baseline, Vec::new())),
+            false => Ok((baseline, find_out(piece, baseline, content.bytes(), Expect::Changed)?)),
+        }
+    };
+    pieces(content, ranges, true, &work, &mut |piece, (baseline, found)| {
         delta.read_bytes += piece.data.map_or(0, |data| data.len() as u64);
         for (region, found) in piece.regions().zip(found) {
             // What is a hole still has not changed.
@@ -184,8 +188,20 @@ pub fn search(
     index: &HashIndex,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Vec<Range<u64>>, Refusal> {
+    let mut differing = Ranges::new(content.bytes());
+    search_range(content, index, 0..content.bytes(), &mut |block| differing.push(block), progress)?;
+    Ok(differing.finish())
+}
+
+/// As [`search`] within `range`. Hands each block that differs to `differs`.
+pub fn search_range(
+    content: &dyn Readable,
+    index: &HashIndex,
+    range: Range<u64>,
+    differs: &mut dyn FnMut(Range<u64>),
+    progress: &mut dyn FnMut(u64),
+) -> Result<(), Refusal> {
     let (bytes, baseline) = (content.bytes(), Baseline::Index(index));
-    let mut differing = Ranges::new(bytes);
     // Most regions are as they were, and one hash shows that.
     let is_same = |piece: &Piece<'_>| {
         let Some(data) = piece.data.filter(|_| piece.length == REGION_BYTES) else { return Ok(false) };
@@ -196,21 +212,20 @@ pub fn search(
         true => Ok(Vec::new()),
         false => find_out(piece, baseline, bytes, Expect::Same),
     };
-    pieces(content, std::slice::from_ref(&(0..bytes)), true, &work, &mut |piece, found| {
+    pieces(content, &[range], true, &work, &mut |piece, found| {
         for (region, found) in piece.regions().zip(found) {
             let Found::Leaves(hashed) = found else { continue };
             for (leaf, Hashed { old, new, .. }) in region.leaves().zip(hashed) {
                 let blocks = leaf.blocks().zip(new).enumerate();
                 let others = blocks.filter(|(at, (_, hash))| old.get(*at) != Some(hash));
                 for (_, ((block, _, length), _)) in others {
-                    differing.push(block * BLOCK_BYTES..block * BLOCK_BYTES + length);
+                    differs(block * BLOCK_BYTES..block * BLOCK_BYTES + length);
                 }
             }
         }
         progress(piece.length);
         Ok(())
-    })?;
-    Ok(differing.finish())
+    })
 }
 
 /// Reads the bytes of `ranges` (aligned to blocks, in order) and emits them as extents. An `index` given is patched

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::refusal::{Class, quoted};
 
+use super::blocks::Blocks;
 use super::durable::fault;
 use super::file::{Image, ImageFormat};
 use super::holes;
@@ -110,6 +111,13 @@ impl Source {
             Form::View(view) => view.changed(),
             Form::Raw { .. } | Form::Qcow2(_) | Form::Served { .. } => Ok(None),
         }
+    }
+
+    /// As [`Source::changed`], but never rounded up, however scattered the writes are.
+    pub fn changed_blocks(&self) -> Result<Option<Blocks>, Refusal> {
+        let Form::View(view) = &self.form else { return Ok(None) };
+        let mut blocks = Blocks::default();
+        Ok(view.each_changed(&mut |range| blocks.insert(range))?.then_some(blocks))
     }
 
     /// The file's stamp for [`super::may_skip`]; `None` where the disk is more than one regular file, or none.

@@ -1,0 +1,84 @@
+//! Reads as many of a disk's outstanding blocks as fit into one part. Everything blocks.
+
+use landfall_proto::Refusal;
+use landfall_proto::message::data::Extent;
+
+use super::blocks::Blocks;
+use super::change_set::HEAD_BYTES;
+use super::extent;
+use super::index_update::IndexUpdate;
+use super::regions::REGION_BYTES;
+use super::scan::{ExtentSink, scan_ranges};
+use super::source::Readable;
+use super::tree::BLOCK_BYTES;
+
+/// A hole costs only the hashes of what it has cleared, so a batch of holes may be so many times longer.
+const HOLES_LONGER: u64 = 64;
+
+/// What one part may still take, over all disks of its VM.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    /// The room for its spool and the logs of its indexes.
+    room: u64,
+    used: u64,
+    /// The bytes that may still be read.
+    reading: u64,
+}
+
+impl Budget {
+    /// For a part that takes about `room` at most, and ends once it has read `reading` bytes.
+    pub fn new(room: u64, reading: u64) -> Self {
+        Self { room, used: 0, reading }
+    }
+
+    /// Whether the part is to end. It does at half of its room, so that no batch is short.
+    pub fn is_spent(&self) -> bool {
+        self.used > self.room / 2 || self.reading == 0
+    }
+}
+
+/// As [`scan_ranges`], for the first of `blocks`. Returns the offset before which all of them are done.
+pub fn scan_part(
+    content: &dyn Readable,
+    disk: u16,
+    blocks: &Blocks,
+    update: &mut IndexUpdate<'_>,
+    budget: &mut Budget,
+    sink: &mut dyn ExtentSink,
+) -> Result<u64, Refusal> {
+    let mut done = 0;
+    while let Some(next) = blocks.batch(done, BLOCK_BYTES).pop().filter(|next| next.start < content.bytes()) {
+        if budget.is_spent() {
+            return Ok(done);
+        }
+        let most = (budget.room - budget.used).min(budget.reading).min(content.bytes());
+        let mut batch = blocks.batch(next.start, to_region(next.start, most));
+        if let [row] = batch.as_slice()
+            && row.end < content.bytes()
+            && blocks.covers(row.end..row.end + 1)
+        {
+            let ahead = content.run_at(row.start, (most * HOLES_LONGER).min(content.bytes() - row.start))?;
+            if ahead.hole && ahead.length > most {
+                batch = blocks.batch(next.start, to_region(next.start, ahead.length));
+                batch.truncate(1);
+            }
+        }
+        let logged = update.log_bytes();
+        let mut counting = |extent: Extent| {
+            budget.used += HEAD_BYTES as u64 + extent::data_length(&extent);
+            sink.extent(extent)
+        };
+        let delta = scan_ranges(content, disk, &batch, update, &mut counting)?;
+        budget.used += update.log_bytes() - logged;
+        budget.reading = budget.reading.saturating_sub(delta.read_bytes);
+        done = batch.last().map_or(next.end, |last| last.end);
+        sink.progress(done.min(content.bytes()))?;
+    }
+    Ok(content.bytes())
+}
+
+/// `length`, cut to where a region ends if one does: whole regions of zeroes need no hashing.
+fn to_region(offset: u64, length: u64) -> u64 {
+    let beyond = (offset + length) % REGION_BYTES;
+    if length > REGION_BYTES { length - beyond } else { length }
+}
