@@ -76,7 +76,7 @@ pub fn change_set(
     let roots = at_point(sequence).into_iter().map(|data| Root(*blake3::hash(&data).as_bytes()));
     let disks: Vec<(DiskSpec, Root)> = disks().into_iter().zip(roots).collect();
     let root = content_root(disks.iter().map(|(spec, root)| (&spec.target, spec.bytes, root)));
-    let (tip, taken_at) = (Tip { sequence, root }, UnixMillis(sequence * 1000));
+    let (tip, taken_at) = (Tip { sequence, root }, UnixMillis(sequence.saturating_mul(1000)));
     let (consistency, stays) = (Consistency::Crash, crate::replica::stays(sequence));
     Ok((ChangeSet { base, tip, disks, taken_at, consistency, stays, resume_at: 0 }, extents))
 }

@@ -111,24 +111,36 @@ impl Matrix {
         println!("{name}: {changes} changes of the disk, {syncs} syncs among them");
         assert!(syncs > 5 && changes > syncs, "{name}");
         (self.counts.changes, self.counts.syncs) = (self.counts.changes + changes, self.counts.syncs + syncs);
-        (1..=changes).step_by(every(CHANGES_SHORT)).for_each(|at| self.one(name, last, Fault::Power(at)));
+        // Each part has the steps of a commit.
+        let commits = 1 + self.holder.parts;
+        (1..=changes).step_by(every(CHANGES_SHORT * commits)).for_each(|at| self.one(name, last, Fault::Power(at)));
         (1..=syncs).step_by(every(SYNCS_SHORT)).for_each(|nth| self.one(name, last, Fault::Sync(nth)));
     }
 }
 
 #[test]
 fn the_power_goes_at_every_change_and_every_sync_fails_and_every_listed_point_restores() {
+    run(&CASES, 0);
+}
+
+#[test]
+fn the_same_holds_at_every_step_of_a_part() {
+    run(&[("first content in parts", 1), ("parts above a point", 4)], 2);
+}
+
+fn run(cases: &[(&str, u64)], parts: u64) {
     let Some(disk) = PowerDisk::mount_or_skip("the crash matrix") else { return };
     let template = tempfile::tempdir().unwrap();
     let mut matrix = Matrix { disk, holder: Holder::new(), template, counts: Counts::default() };
-    for (name, last) in CASES {
-        matrix.case(name, last);
+    matrix.holder.parts = parts;
+    for (name, last) in cases {
+        matrix.case(name, *last);
     }
     let (Counts { changes, syncs, cuts, failed_syncs, refused }, toll) = (&matrix.counts, matrix.disk.toll());
     println!(
         "crash matrix: {changes} changes and {syncs} syncs in {} cases; {cuts} power cuts and {failed_syncs} failed \
          syncs, {refused} commits broken off, {} points restored and compared; {toll:?}",
-        CASES.len(),
+        cases.len(),
         matrix.holder.compared
     );
     assert!(*refused > 0 && toll.pages_dropped > 0 && toll.pages_torn > 0 && toll.names_dropped > 0, "{toll:?}");

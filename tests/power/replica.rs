@@ -6,6 +6,7 @@ use std::path::Path;
 use landfall_kit::power::{Medium, PowerCuts, Unsynced, Workload};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, Fingerprint, SenderEpoch, VmId};
+use landfall_proto::message::part::next_number;
 use landfall_replica::folder::{Begun, Epochs, ReplicaStore};
 use rand_chacha::ChaCha12Rng;
 
@@ -44,15 +45,18 @@ pub struct Holder {
     pub compared: u64,
     /// Older points kept. With none, each change set overwrites the bases.
     keep: u8,
+    /// How many parts come ahead of each point.
+    pub parts: u64,
 }
 
 impl Holder {
     pub fn new() -> Self {
-        Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0, keep: KEEP }
+        Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0, keep: KEEP, parts: 0 }
     }
 
     fn commit(&mut self, store: &mut ReplicaStore, said: &mut Said) -> Result<(), Refusal> {
-        said.listed = store.commit()?.sequence;
+        store.commit()?;
+        said.listed = store.manifest().newest().map_or(0, |point| point.sequence);
         self.committed += 1;
         Ok(())
     }
@@ -74,18 +78,21 @@ impl Holder {
                 self.commit(store, said)?;
             }
             let state = store.admit(&epochs, &content::disks(), &[])?;
-            let next = state.newest.map_or(0, |tip| tip.sequence) + 1;
+            let next = store.manifest().newest().map_or(0, |point| point.sequence) + 1;
             if next > last {
                 return Ok(());
             }
-            let (set, extents) = content::change_set(self.scratch.path(), store, state.newest, next)?;
+            let part = Some(next_number(next, state.newest)).filter(|part| part - next_number(next, None) < self.parts);
+            let (set, extents) = content::change_set(self.scratch.path(), store, state.newest, part.unwrap_or(next))?;
             if let Begun::Staging(from) = store.begin(&epochs, &set)? {
                 for extent in &extents[from as usize..] {
                     store.append(&epochs, extent)?;
                 }
                 store.finish(&epochs, extents.len() as u64)?;
             }
-            said.staged = next;
+            if part.is_none() {
+                said.staged = next;
+            }
             self.commit(store, said)?;
         }
     }
@@ -112,7 +119,10 @@ impl Workload for Holder {
             return Err(format!("point {} was committed, listed are {points:?}", said.listed));
         }
         let state = store.state();
-        let staged = state.staged.filter(|_| state.staged_whole).map_or(0, |staged| staged.tip.sequence);
+        let staged = state
+            .staged
+            .filter(|staged| state.staged_whole && !staged.tip.is_part())
+            .map_or(0, |staged| staged.tip.sequence);
         if said.staged > newest.max(staged) {
             return Err(format!("point {} was staged whole and is lost, listed are {points:?}", said.staged));
         }

@@ -11,6 +11,8 @@ pub const FILES_MAX: usize = 16_384;
 
 /// The file that says what is listed.
 pub const MANIFEST: &str = "manifest";
+/// The file that says what the parts above the newest point have made.
+pub(super) const PARTS: &str = "parts";
 /// The file whose lock says who has the replica open.
 pub const LOCK: &str = "lock";
 /// A change set that is being staged, or is staged.

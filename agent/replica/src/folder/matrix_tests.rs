@@ -29,24 +29,36 @@ struct Case {
     /// Of each change set before it, whether it stays as a point.
     before: &'static [bool],
     stays: bool,
+    /// How many parts come ahead of it.
+    parts: u8,
 }
 
-const CASES: [Case; 6] = [
-    Case { name: "the only point, overwritten", keep: 0, before: &[true], stays: false },
-    Case { name: "first content", keep: 1, before: &[], stays: true },
-    Case { name: "a point on a point, the oldest merged", keep: 1, before: &[true, true], stays: true },
-    Case { name: "a head on a head, four folded", keep: 2, before: &[true, false, false, false, false], stays: false },
+const CASES: [Case; 8] = [
+    Case { name: "first content in parts", keep: 1, before: &[], stays: true, parts: 2 },
+    Case { name: "parts above the only point", keep: 0, before: &[true], stays: true, parts: 2 },
+    Case { name: "the only point, overwritten", keep: 0, before: &[true], stays: false, parts: 0 },
+    Case { name: "first content", keep: 1, before: &[], stays: true, parts: 0 },
+    Case { name: "a point on a point, the oldest merged", keep: 1, before: &[true, true], stays: true, parts: 0 },
+    Case {
+        name: "a head on a head, four folded",
+        keep: 2,
+        before: &[true, false, false, false, false],
+        stays: false,
+        parts: 0,
+    },
     Case {
         name: "a head on a point, what was between folded into it",
         keep: 2,
         before: &[true, false, false, true],
         stays: false,
+        parts: 0,
     },
     Case {
         name: "a head, the oldest merged with all between",
         keep: 1,
         before: &[true, false, false, true, false, false, true],
         stays: false,
+        parts: 0,
     },
 ];
 
@@ -88,8 +100,15 @@ fn prepare(folder: &Path, scratch: &Path, case: &Case) {
 fn act(store: &mut ReplicaStore, primary: &mut Primary, case: &Case) -> Result<u64, landfall_proto::Refusal> {
     let state = store.admit(&epochs(), &primary.specs(), &[])?;
     primary.every = if case.stays { 1 } else { u64::MAX };
-    let (set, extents) = faults::outside(|| primary.next_set(state.newest));
-    if state.newest.is_none() {
+    let mut set = primary.set_with(state.newest);
+    for _ in 0..case.parts {
+        let (part, extents) = faults::outside(|| primary.next_part(&set));
+        stage(store, &part, &extents)?;
+        store.commit()?;
+        set.base = Some(part.tip);
+    }
+    let extents = faults::outside(|| primary.extents_of(&set));
+    if set.base.is_none() {
         // Some of the first content ahead of its change set, as from a running VM.
         for extent in &extents[..extents.len() / 2] {
             store.fill(&epochs(), extent)?;

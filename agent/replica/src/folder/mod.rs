@@ -11,6 +11,7 @@
 //!   vda.spare.leaves                those of a point that has gone: the next point's are written over them
 //!   vda.index                       the block hashes of the newest content
 //!   vda.filling.qcow2               first content under construction: no point yet
+//!   parts                           the files of the parts above the newest point, which are no point yet
 //!   proofs                          when each point was last read back, what was damaged, how the files looked last
 //!   sweep                           since when every byte was read back, and where that reading goes on
 //!   run-<id>/                       what a failed-over or tested VM writes (`run`)

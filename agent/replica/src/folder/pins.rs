@@ -227,6 +227,11 @@ impl Shared {
         self.wants.level() >= Level(6)
     }
 
+    /// Whether every copy takes parts.
+    pub(super) fn has_parts(&self) -> bool {
+        self.wants.level() >= landfall_proto::message::part::PARTS_SINCE
+    }
+
     /// Ends the copies under way: a file that they have listed is about to be replaced.
     pub(super) fn outdate_listings(&self) {
         self.held().replacements += 1;

@@ -26,6 +26,7 @@ use super::opening::load_manifest;
 pub use super::opening::{check_acknowledged, make_folder};
 use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
 use super::reading::export::PinnedPoint;
+use super::receiving::parts::Parts;
 use super::receiving::stage::Staging;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::digest::Digest;
@@ -48,7 +49,7 @@ pub struct Epochs {
 /// Where a replica stands, for a Welcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// The newest listed point; `None` also where its content is in doubt and must be compared.
+    /// The newest listed point, or the last part above it; `None` also if its content is in doubt and must be compared.
     pub newest: Option<Tip>,
     /// A change set that is staged, in part or whole.
     pub staged: Option<Staged>,
@@ -70,6 +71,9 @@ pub(super) struct Filling {
 pub struct ReplicaStore {
     pub(super) shared: Arc<Shared>,
     pub(super) manifest: Manifest,
+    pub(super) parts: Option<Parts>,
+    /// The disks of the session that was admitted last.
+    pub(super) announced: Vec<DiskSpec>,
     pub(super) staging: Option<Staging>,
     /// A change set whose commit has begun; nothing else is taken until it is complete.
     pub(super) applying: Option<ChangeSet>,
@@ -124,6 +128,8 @@ impl ReplicaStore {
         let mut store = Self {
             shared: Shared::new(layout, wants),
             manifest,
+            parts: None,
+            announced: Vec::new(),
             staging: None,
             applying: None,
             digest: None,
@@ -167,6 +173,7 @@ impl ReplicaStore {
         self.branches = branch::find(&self.shared)?;
         self.reconcile_trail();
         self.recover_rewrite()?;
+        self.load_parts();
         // Before anything is built upon what somebody may have changed meanwhile.
         if let Err(refusal) = self.check_untouched() {
             self.fault = Some(refusal);
@@ -182,6 +189,7 @@ impl ReplicaStore {
         }
         if self.applying.is_some()
             && let Err(refusal) = self.land()
+            && self.applying.is_some()
         {
             self.fault = Some(refusal);
         }
@@ -190,7 +198,8 @@ impl ReplicaStore {
             Err(refusal) => self.fault = self.fault.take().or(Some(refusal)),
         }
         if self.fault.is_none()
-            && let Err(refusal) = self.record_stamps().and_then(|()| self.retain())
+            && let Err(refusal) =
+                self.drop_useless_parts(&[]).and_then(|()| self.record_stamps()).and_then(|()| self.retain())
         {
             self.fault = Some(refusal);
         }
@@ -253,7 +262,7 @@ impl ReplicaStore {
 
     /// The state of the replica: its newest point, and what is staged.
     pub fn state(&self) -> ReplicaState {
-        let newest = self.manifest.newest().filter(|_| !self.manifest.doubted).map(PointEntry::tip);
+        let newest = self.top().filter(|_| !self.is_top_doubted()).map(PointEntry::tip);
         let staged = self.staging.as_ref().map(Staging::staged);
         let applied = self.applying.as_ref().map(|applying| Staged { tip: applying.tip, extents: 0 });
         ReplicaState {
@@ -273,11 +282,13 @@ impl ReplicaStore {
     pub fn admit(&mut self, epochs: &Epochs, disks: &[DiskSpec], known: &[Point]) -> Result<ReplicaState, Refusal> {
         tree::check_disks(disks)?;
         self.check_epochs(epochs)?;
+        self.drop_useless_parts(disks)?;
+        self.announced = disks.to_vec();
         let before = self.manifest.clone();
         self.manifest.epoch = epochs.assignment;
         self.manifest.see(epochs.cluster, epochs.sender);
         let whole = self.applying.is_some() || self.staging.as_ref().is_some_and(Staging::is_whole);
-        if self.manifest.points.is_empty() && !whole && self.manifest.filling != disks {
+        if self.top().is_none() && !whole && self.manifest.filling != disks {
             self.drop_staged()?;
             self.take_disks(disks)?;
         }

@@ -7,12 +7,14 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Epoch, Fingerprint, Root, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
+use landfall_proto::message::part::next_number;
 use landfall_proto::model::DiskSpec;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Begun, Epochs, ReplicaStore};
 use crate::image::test_disk::MemoryDisk;
+use crate::image::tree::content_root_of;
 use crate::image::{
     BLOCK_BYTES, Baseline, Comparison, HashIndex, IndexWriter, Question, content_root, scan, send_ranges,
 };
@@ -86,10 +88,37 @@ impl Primary {
 
     /// The next change set against point `base` (by sequence), and its extents.
     pub(crate) fn next_set(&mut self, base: Option<Tip>) -> (ChangeSet, Vec<Extent>) {
+        let set = self.set_with(base);
+        let extents = self.extents_of(&set);
+        (set, extents)
+    }
+
+    /// The next part on the way to the point of `closing`, and its extents.
+    pub(crate) fn next_part(&self, closing: &ChangeSet) -> (ChangeSet, Vec<Extent>) {
+        let mut part = closing.clone();
+        part.tip.sequence = next_number(closing.tip.sequence, closing.base);
+        for ((_, root), (_, data)) in part.disks.iter_mut().zip(self.content_at(part.tip)) {
+            *root = Root(*blake3::hash(&data).as_bytes());
+        }
+        part.tip.root = content_root_of(&part.disks);
+        let extents = self.extents_of(&part);
+        (part, extents)
+    }
+
+    /// The content of a point. A part has that of its point, but for some blocks.
+    fn content_at(&self, tip: Tip) -> Vec<(DiskTarget, Vec<u8>)> {
+        let mut disks = self.history[&tip.point_number()].clone();
+        for (_, data) in disks.iter_mut().filter(|_| tip.is_part()) {
+            data[5000..20_000].fill(tip.sequence as u8 + 1);
+        }
+        disks
+    }
+
+    /// What leads from the base of `set` to its tip.
+    pub(crate) fn extents_of(&self, set: &ChangeSet) -> Vec<Extent> {
         let mut extents = Vec::new();
-        for (at, (target, data)) in self.disks.clone().iter().enumerate() {
-            let before =
-                base.and_then(|tip| self.history[&tip.sequence].iter().find(|(name, _)| name == target).cloned());
+        for (at, (target, data)) in self.content_at(set.tip).iter().enumerate() {
+            let before = set.base.and_then(|tip| self.content_at(tip).into_iter().find(|(name, _)| name == target));
             let known = before.map(|(_, before)| self.index("before", &before).0);
             let baseline = known.as_ref().map_or(Baseline::Zeroes, Baseline::Index);
             let path = self.scratch.join("now");
@@ -101,7 +130,7 @@ impl Primary {
             };
             scan(&disk, at as u16, baseline, writer, &StepClock::default(), &mut sink).unwrap();
         }
-        (self.set_with(base), extents)
+        extents
     }
 
     /// The change set that makes the present content the next point.

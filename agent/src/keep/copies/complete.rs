@@ -52,7 +52,12 @@ impl Receiver {
         let log = store.staged_log();
         // A change set that is already being applied was staged by all nodes.
         let gathered = log.as_ref().map(|log| passing.gather(store, log, own));
-        wait(self.claim_point(of, gathered.as_ref(), allowed))?;
+        if store.state().staged.is_some_and(|staged| staged.tip.is_part()) {
+            // A copy that lacks a part still has every point, and leaves the set only with the next one.
+            allowed()?;
+        } else {
+            wait(self.claim_point(of, gathered.as_ref(), allowed))?;
+        }
         let point = self.apply_staged(of.0, store);
         self.replicas.record(of.0, of.1, store);
         let point = point?;

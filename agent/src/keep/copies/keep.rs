@@ -184,6 +184,10 @@ impl Kept<'_> {
         let mut guard = self.locked(store).await?;
         let (guard, answer) = blocking(move || {
             let answer = match request {
+                PassRequest::Begin(set) if guard.lacks_parts_of(&set) => {
+                    // Those that it has can never become a point.
+                    guard.check_session(&epochs).and_then(|()| guard.drop_parts()).and(Err(parts_missed()))
+                }
                 PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| {
                     meter.lock().restart(guard.partly_staged_bytes().unwrap_or_default(), guard.growth_by(&set));
                     None
@@ -216,4 +220,8 @@ impl Kept<'_> {
         }
         answer
     }
+}
+
+fn parts_missed() -> Refusal {
+    Refusal::new(Class::Refused, Code::BaseMismatch.word(), "it has missed a part of a large transfer")
 }

@@ -5,6 +5,7 @@ use landfall_proto::Refusal;
 use landfall_proto::level::Level;
 use landfall_proto::message::control::Traffic;
 use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
+use landfall_proto::message::part::PARTS_SINCE;
 use landfall_replica::folder::Begun;
 use landfall_replica::image::extent;
 use landfall_replica::image::index::UNKNOWN;
@@ -98,7 +99,10 @@ impl Receiver {
             }
             DataRequest::Begin(set) => {
                 self.check(admitted, true)?;
-                let stays = self.replicas.stays(&self.replica(admitted)?, &store, &set);
+                if set.tip.is_part() && self.node.state().level < PARTS_SINCE {
+                    return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
+                }
+                let stays = !set.tip.is_part() && self.replicas.stays(&self.replica(admitted)?, &store, &set);
                 let set = ChangeSet { stays, ..set };
                 // One that is resumed keeps its first date.
                 let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
@@ -108,6 +112,7 @@ impl Receiver {
                     Begun::Staging(_) | Begun::Whole | Begun::Listed => passing.hold_back(),
                 }
                 meter.restart(store.partly_staged_bytes().unwrap_or_default(), store.growth_by(&set));
+                meter.parts = store.room_of_parts();
                 Ok(Some(DataAnswer::Go))
             }
             DataRequest::Extent(extent) => {
@@ -116,6 +121,9 @@ impl Receiver {
                     if store.partly_staged_bytes().is_some() {
                         store.check_session(epochs)?;
                         store.drop_staged()?;
+                        if meter.parts > 0 {
+                            store.drop_parts()?;
+                        }
                     }
                     return Err(refusal);
                 }

@@ -18,10 +18,11 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::frame;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
 use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
+use landfall_proto::message::part::PARTS_SINCE;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
@@ -76,6 +77,8 @@ struct Asking<'a> {
     vm: VmId,
     epoch: Epoch,
     sender: SenderEpoch,
+    /// What both ends speak.
+    level: Level,
 }
 
 /// A session that was admitted.
@@ -133,7 +136,7 @@ impl Receiver {
         let allowed = verb.is_allowed(&admission::parties(&self.node.state(), &caller, None));
         match (hello, caller.as_ref()) {
             (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if allowed => {
-                let asking = Asking { cap, key: member.key, vm, epoch, sender: sender_epoch };
+                let asking = Asking { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
                 self.serve_sender(link, (vm, cap), self.admit(asking, disks, known), send, receive).await
             }
             (Hello::SendOwn { vm, epoch, disks, .. }, Caller::Member { member }) if member.id == self.node.me => {
@@ -202,7 +205,7 @@ impl Receiver {
         disks: Vec<DiskSpec>,
         known: Vec<Point>,
     ) -> Result<(Admitted, Welcome), Welcome> {
-        let Asking { cap: primary, key, vm, epoch, sender } = asking;
+        let Asking { cap: primary, key, vm, epoch, sender, level } = asking;
         if let Some(refusal) = peers::outdated(&self.node, primary) {
             return Err(Welcome::Refused(refusal));
         }
@@ -232,6 +235,11 @@ impl Receiver {
         let (this, replica) = (self.clone(), replica.clone());
         let stood = blocking(move || {
             this.replicas.follow_fork(&replica, &mut guard)?;
+            if level < PARTS_SINCE {
+                // The VM has migrated to a host of an older version, which can only go on from a point.
+                guard.take_up(&epochs)?;
+                guard.drop_parts()?;
+            }
             let state = this.stand((vm, epochs), &mut guard, (points, &disks, &known));
             // Afterwards, because a lower number of points makes room.
             let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));

@@ -88,8 +88,11 @@ impl Replicas {
     /// Returns whether points have gone. Blocks.
     fn give_points_up(&self, replica: &Replica, store: &mut ReplicaStore, own: OwnPoints) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
-        // Trails go first.
+        // Trails go first, and then parts.
         self.give_way(replica, |_| 1);
+        if self.missed_room(replica).is_some() {
+            store.drop_parts()?;
+        }
         let surplus = store.surplus(own)?;
         if !self.missed_room(replica).is_some_and(|last| reserve::is_worth_giving_up(surplus.bytes, last)) {
             return Ok(false);

@@ -23,6 +23,8 @@ pub(crate) struct Meter {
     is_copy: bool,
     /// The bytes of the present change set in the log.
     staged: u64,
+    /// The room of the parts that are dropped with it, if it does not fit.
+    pub(crate) parts: u64,
     /// Applying them takes as much again, but no more than this.
     growth_most: u64,
     /// The room that is reserved and not used.
@@ -34,7 +36,17 @@ pub(crate) struct Meter {
 
 impl Meter {
     pub(crate) fn new(replicas: Replicas, vm: VmId) -> Self {
-        Self { replicas, vm, is_copy: false, staged: 0, growth_most: u64::MAX, left: 0, reservation: None, counted: 0 }
+        Self {
+            replicas,
+            vm,
+            is_copy: false,
+            staged: 0,
+            parts: 0,
+            growth_most: u64::MAX,
+            left: 0,
+            reservation: None,
+            counted: 0,
+        }
     }
 
     /// For what comes from the holder.
@@ -112,7 +124,7 @@ impl Meter {
         match room {
             Some(room) if room.bytes < bytes && !self.is_copy => {
                 // As it will be without this change set.
-                let staged = self.staged + self.growth();
+                let staged = self.staged + self.growth() + self.parts;
                 let room = Room { bytes: room.bytes + staged, taken: room.taken.saturating_sub(staged), ..room };
                 // The log's own bytes are freed too, and must not look like new room.
                 let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_PART);

@@ -277,9 +277,11 @@ impl Replicas {
         })
     }
 
-    /// A point was just listed in `store`.
+    /// A change set has just landed in `store`.
     pub fn listed(&self, vm: VmId, store: &ReplicaStore) {
-        self.spacing.listed(&self.node, vm, store.manifest());
+        if store.last_part().is_none() {
+            self.spacing.listed(&self.node, vm, store.manifest());
+        }
     }
 
     /// Records a store's state for [`Replicas::figures`], so that a query never waits for the disk.
@@ -288,7 +290,7 @@ impl Replicas {
         self.sightings.see(&self.node.state(), vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
-        let unlisted = store.staged_log().is_some();
+        let unlisted = store.staged_log().is_some_and(|log| !log.set.tip.is_part());
         if unlisted {
             self.unlisted.lock().insert(vm)
         } else {

@@ -167,7 +167,8 @@ impl Replicas {
 
     /// Frees what a failover of `replica` can do without. Folding takes time, so it is done only near the reserve.
     pub(crate) fn make_room(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
-        // It can never become a point.
+        // Neither can ever become a point.
+        store.drop_parts()?;
         store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
         let is_near = |room: Room| matches!(room.limit, Limit::Reserve(kept) if room.bytes < kept);
         if self.before_reserve(&self.node.state(), replica).is_some_and(is_near)

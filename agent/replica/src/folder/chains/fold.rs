@@ -27,7 +27,7 @@ const LOOK_COST: u64 = 256;
 impl ReplicaStore {
     /// Refuses where nothing can be built upon the newest point: a chain that cannot be followed, or is too deep.
     pub(in crate::folder) fn check_depth(&self) -> Result<(), Refusal> {
-        for disk in self.manifest.newest().iter().flat_map(|point| &point.disks) {
+        for disk in self.top().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
             if depth >= POINTS_MAX {
                 let message = format!("disk {} is {depth} overlays deep", disk.target);

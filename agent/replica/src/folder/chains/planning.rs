@@ -80,14 +80,9 @@ impl Survey {
 }
 
 impl ReplicaStore {
-    /// All content whose files must stay, oldest first.
-    fn tops(&self) -> Vec<&PointEntry> {
-        self.manifest.points.iter().collect()
-    }
-
     pub(super) fn survey(&self, purpose: Purpose) -> Result<Survey, Refusal> {
         let mut survey = Survey::default();
-        let tops = self.tops();
+        let tops: Vec<&PointEntry> = self.entries().collect();
         for (place, point) in tops.iter().enumerate().rev() {
             let is_listed = self.manifest.point(point.sequence).is_some();
             let is_read = match purpose {
@@ -97,7 +92,7 @@ impl ReplicaStore {
             let allowance = match purpose {
                 Purpose::Room => u64::MAX,
                 // The next change set may take the newest point off the list.
-                Purpose::Routine if place + 1 == tops.len() => 0,
+                Purpose::Routine if place + 1 >= self.manifest.points.len() => 0,
                 Purpose::Routine => point.bytes.saturating_mul(2).clamp(ALLOWANCE.start, ALLOWANCE.end),
             };
             for disk in &point.disks {

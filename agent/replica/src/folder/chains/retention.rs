@@ -149,13 +149,13 @@ impl ReplicaStore {
     pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
         wanted.extend(self.overwritten.iter().cloned().chain(self.merging.drafts()));
-        for disk in self.manifest.points.iter().flat_map(|point| &point.disks) {
+        for disk in self.entries().flat_map(|point| &point.disks) {
             // A chain that cannot be followed says nothing about what it needs: nothing is removed then.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
             wanted.extend(names);
             wanted.insert(disk.leaves.clone());
         }
-        for disk in self.manifest.newest().iter().flat_map(|point| &point.disks) {
+        for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
             wanted.insert(index_name(&disk.target));
         }
         wanted.extend(self.moved.keys().map(index_name));
@@ -166,7 +166,7 @@ impl ReplicaStore {
         for set in staged.into_iter().chain(&self.applying) {
             wanted.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
-        let large = self.manifest.newest().into_iter().flat_map(|point| &point.disks);
+        let large = self.top().into_iter().flat_map(|point| &point.disks);
         wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_name(&disk.target)));
         let layout = self.layout();
         let is_wanted = |name: &String| wanted.contains(name) || (name.contains(TICK) && self.shared.is_replaying());

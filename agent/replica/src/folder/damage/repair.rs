@@ -177,6 +177,10 @@ impl ReplicaStore {
             damage.extend(self.begin_anew(&point, source)?);
             for part in wrong(self.layout(), &point, &damage)? {
                 for (leaf, data) in self.right_leaves(&point, &part, source, false)? {
+                    if self.manifest.doubted {
+                        // They were verified against the damaged content.
+                        self.drop_parts()?;
+                    }
                     repaired += u64::from(self.repair_leaf(&point, &leaf, data)?);
                     // Its index may be of what was damaged.
                     self.trusted.remove(&leaf.disk);

@@ -124,6 +124,8 @@ impl ReplicaStore {
     ) -> Result<Vec<u64>, Refusal> {
         let layout = self.layout().clone();
         let mut damaged = Vec::new();
+        let of_newest = |store: &Self| store.manifest.newest().map(|newest| store.damage_of(newest));
+        let was_known = of_newest(self);
         for listed in self.manifest.points.clone() {
             let own = (listed.sequence, listed.root) == (point.sequence, point.root);
             let found = if own {
@@ -150,6 +152,10 @@ impl ReplicaStore {
         self.proofs.save(&layout)?;
         let newest = self.manifest.newest().map(|newest| newest.sequence);
         if newest.is_some_and(|newest| damaged.contains(&newest)) {
+            // Parts that mend known damage must outlast the next reading of it.
+            if !self.manifest.doubted || of_newest(self) != was_known {
+                self.drop_unsound_parts()?;
+            }
             self.doubt_newest(damage)?;
         }
         Ok(damaged)

@@ -317,6 +317,7 @@ impl ReplicaStore {
         }
         if !self.has_fork(first_own) {
             self.drop_staged()?;
+            self.drop_parts()?;
             // The indexes are of the newest point that was.
             self.trusted.clear();
         } else if self.applying.is_some() {

@@ -85,7 +85,10 @@ impl ReplicaStore {
     ) -> Result<(Option<Tip>, Option<Tip>), Refusal> {
         self.take_up(epochs)?;
         let here = self.staging.as_ref().filter(|staging| staging.is_whole()).map(|staging| staging.set.tip);
-        if self.applying.is_some() || here == Some(newest) {
+        // A part promises nothing, so it needs no word of the holder.
+        if self.applying.is_some()
+            || here.is_some_and(|here| here == newest || (here.is_part() && Some(here) != staged))
+        {
             self.commit()?;
         } else if self.staging.is_some() && (here.is_none() || here != staged || planted::is(Bug::AgreedSetDropped)) {
             self.drop_staged()?;
@@ -97,7 +100,7 @@ impl ReplicaStore {
 
     /// Applies and lists what is staged whole, provided that it is `tip`; done already is as good.
     pub fn apply(&mut self, tip: Tip) -> Result<(), Refusal> {
-        if self.applying.is_none() && self.manifest().newest().is_some_and(|point| point.tip() == tip) {
+        if self.applying.is_none() && self.top().is_some_and(|point| point.tip() == tip) {
             return Ok(());
         }
         let staged = self.staged_log().map(|log| log.set.tip);

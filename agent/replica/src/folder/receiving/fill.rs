@@ -13,10 +13,12 @@ use landfall_proto::refusal::Class;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Code, Refusal};
 
+use super::parts::parts_lost;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::layout::{Layout, Pulse};
 use crate::folder::manifest::DiskEntry;
+use crate::folder::reading::read_back;
 use crate::folder::store::{Epochs, Filling, ReplicaStore};
 use crate::image::digest::Change;
 use crate::image::durable::{self, fault};
@@ -24,7 +26,8 @@ use crate::image::extent;
 use crate::image::index::{HashIndex, IndexWriter};
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
-use crate::image::tree::Hash;
+use crate::image::tree::{BLOCK_BYTES, Hash};
+use crate::image::zeroes;
 
 /// A clock that stands still: how long making an index takes is nobody's decision here.
 #[derive(Debug)]
@@ -42,7 +45,7 @@ impl Clock for NoClock {
 
 /// The newest listed content of a disk, or what is being filled.
 pub(in crate::folder) enum Present {
-    /// Listed.
+    /// Listed, or made by parts.
     Point(DiskEntry),
     /// First content.
     Filling(DiskSpec),
@@ -83,7 +86,7 @@ impl ReplicaStore {
         first: u64,
         count: u32,
     ) -> Result<Vec<Hash>, Refusal> {
-        if self.present(target).is_none() && !self.manifest.points.is_empty() {
+        if self.present(target).is_none() && self.top().is_some() {
             return Ok(Vec::new());
         }
         let (index, node_bytes) = (self.content_index(target)?, u64::from(node_bytes));
@@ -91,7 +94,16 @@ impl ReplicaStore {
         if node_bytes > 0 && first == index.disk_bytes().div_ceil(node_bytes) {
             return Ok(Vec::new());
         }
-        index.node_hashes(node_bytes, first, count)
+        let mut hashes = index.node_hashes(node_bytes, first, count)?;
+        // A short last block is cleared when its disk grows. Older copies do not do that, and get it sent.
+        let grown = self.announced.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
+        let short = index.disk_bytes() / BLOCK_BYTES;
+        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.has_parts())
+            && let Some(hash) = short.checked_sub(first).and_then(|at| hashes.get_mut(at as usize))
+        {
+            *hash = zeroes::node(grown.bytes, BLOCK_BYTES, short);
+        }
+        Ok(hashes)
     }
 
     /// The index of the newest content of a disk, made anew where it is missing or does not describe it.
@@ -103,7 +115,7 @@ impl ReplicaStore {
                 self.open_index(target)
             }
             Some(Present::Point(entry)) => {
-                let wanted = (!self.manifest.doubted || self.trusted.contains(target)).then_some(entry.root);
+                let wanted = (!self.is_top_doubted() || self.trusted.contains(target)).then_some(entry.root);
                 let found = HashIndex::open(&self.layout().index(target))?;
                 let usable = |index: &HashIndex| {
                     index.disk_bytes() == entry.bytes
@@ -111,8 +123,14 @@ impl ReplicaStore {
                 };
                 match found.filter(usable) {
                     Some(index) => Ok(index),
+                    None if !self.is_top_doubted() && self.turn_index(&entry).unwrap_or(false) => {
+                        self.open_index(target)
+                    }
                     None => {
-                        self.rebuild_index(&entry)?;
+                        let had_parts = self.last_part().is_some();
+                        if self.rebuild_index(&entry)? != entry.root && had_parts {
+                            return Err(parts_lost());
+                        }
                         self.open_index(target)
                     }
                 }
@@ -133,11 +151,21 @@ impl ReplicaStore {
             let _names = self.shared.opening();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root = make_index(&layout, &entry.target, &content)?;
-        self.trusted.insert(entry.target.clone());
-        if root != entry.root && !self.manifest.doubted {
-            self.manifest.doubted = true;
-            self.save()?;
+        let root = if self.last_part().is_none() || self.listed(&entry.target).as_ref() == Some(entry) {
+            let root = make_index(&layout, &entry.target, &content)?;
+            self.trusted.insert(entry.target.clone());
+            root
+        } else {
+            // The index belongs to the parts above.
+            let found = read_back::root(&content, &mut |_, _| Beating(&layout.pulse).progress(0))?;
+            Root(found.unwrap_or_default())
+        };
+        if root != entry.root {
+            self.drop_unsound_parts()?;
+            if !self.manifest.doubted && !self.manifest.points.is_empty() {
+                self.manifest.doubted = true;
+                self.save()?;
+            }
         }
         Ok(root)
     }
@@ -190,7 +218,7 @@ impl ReplicaStore {
     /// Writes content into a replica that has no point yet. It is durable, and a point, only by a change set later.
     pub fn fill(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.resume_filling(epochs)?;
-        if !self.manifest.points.is_empty() || self.staging.is_some() || self.applying.is_some() {
+        if self.top().is_some() || self.staging.is_some() || self.applying.is_some() {
             return Err(Refusal::new(
                 Class::Refused,
                 "not_filling",

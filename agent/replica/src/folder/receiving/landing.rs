@@ -13,21 +13,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::data::{ChangeSet, Extent};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
 use super::fill::{Present, patch};
+use super::parts::parts_lost;
 use crate::folder::chains::base::Base;
-use crate::folder::chains::chain::Overlay;
+use crate::folder::chains::chain::{self, Overlay};
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::store::{Filling, ReplicaStore};
 use crate::image::change_set::ChangeSetReader;
 use crate::image::digest::Digest;
-use crate::image::durable;
 use crate::image::index::HashIndex;
-use crate::image::tree::LEAF_BYTES;
+use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
+use crate::image::{durable, qcow2};
 
 impl ReplicaStore {
     /// Applies and lists what is staged whole, then keeps retention. [`ChangeSet::stays`] says whether its point stays
@@ -38,7 +40,7 @@ impl ReplicaStore {
     pub fn commit(&mut self) -> Result<Point, Refusal> {
         if self.applying.is_none() {
             self.check_untouched()?;
-            if self.manifest.doubted && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
+            if self.is_top_doubted() && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
                 self.drop_staged()?;
                 let message = "another program has changed the content on which the change set is based";
                 return Err(Refusal::new(Class::Refused, Code::BaseMismatch.word(), message)
@@ -57,7 +59,7 @@ impl ReplicaStore {
             durable::sync_folder(layout.folder())?;
         }
         let landed = self.land();
-        self.set_fault(landed.as_ref().err().cloned());
+        self.set_fault(landed.as_ref().err().filter(|_| self.applying.is_some()).cloned());
         let point = landed.inspect_err(|refusal| self.suspect_files(refusal))?;
         if let Err(refusal) = self.record_stamps().and_then(|()| self.retain()) {
             // The point is listed: that older ones are merged late is a fault to show, not a failed commit.
@@ -75,9 +77,12 @@ impl ReplicaStore {
             Some(digest) => digest,
             None => self.digest_of(&set, APPLYING, ChangeSetReader::open_sealed)?,
         };
-        let before = self.manifest.points.iter().rfind(|point| point.sequence < set.tip.sequence).cloned();
+        let before = self.entries().filter(|entry| entry.tip() != set.tip).last().cloned();
         let mut follows = set.base;
-        if self.manifest.newest().is_none_or(|point| point.sequence < set.tip.sequence) {
+        if !self.has_landed(&set) {
+            if self.lacks_parts_of(&set) {
+                return self.abandon_commit().and(Err(parts_lost()));
+            }
             follows = before.as_ref().map(PointEntry::tip).filter(|_| self.is_all_in_log(&set));
             self.follow_names(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
             self.begin_rewrite(&set, &digest)?;
@@ -87,12 +92,15 @@ impl ReplicaStore {
         for disk in 0..set.disks.len() {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
-        self.record_tick(&set, follows, digest.counts.bytes);
+        if !set.tip.is_part() {
+            self.record_tick(&set, follows, digest.counts.bytes);
+        }
+        self.forget_closed_parts()?;
         let layout = self.layout().clone();
         durable::remove(&layout.path(APPLYING))?;
         durable::sync_folder(layout.folder())?;
         self.applying = None;
-        match self.manifest.newest() {
+        match self.top() {
             Some(point) => Ok(point.point()),
             None => Err(Refusal::not_found("point", &set.tip.sequence.to_string())),
         }
@@ -101,10 +109,10 @@ impl ReplicaStore {
     fn list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let disks = self.land_disks(set, digest)?;
         durable::sync_folder(self.layout().folder())?;
-        let changed = match self.manifest.points.is_empty() {
+        let changed = match self.manifest.points.is_empty() && !set.tip.is_part() {
             // The first content came before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
-            false => digest.counts.bytes,
+            false => digest.counts.bytes + self.last_part().map_or(0, |part| part.bytes),
         };
         let entry = PointEntry {
             sequence: set.tip.sequence,
@@ -115,8 +123,11 @@ impl ReplicaStore {
             stays: set.stays,
             disks,
         };
+        if set.tip.is_part() && !(planted::is(Bug::PartListed) && self.manifest.newest().is_some()) {
+            return self.record_part(entry);
+        }
         let before = self.manifest.clone();
-        self.manifest.points.push(entry);
+        self.manifest.points.push(PointEntry { sequence: set.tip.point_number(), ..entry });
         self.unlist_heads();
         if self.rewriting {
             self.manifest.points.retain(|point| point.sequence == set.tip.sequence);
@@ -129,7 +140,12 @@ impl ReplicaStore {
     }
 
     fn base_bytes(&self, disks: &[DiskEntry]) -> Result<u64, Refusal> {
-        let base = |disk: &DiskEntry| Base::open(&self.layout().path(&disk.file), disk.bytes)?.stored_bytes();
+        let base = |disk: &DiskEntry| {
+            // A disk that has grown during its first copy has overlays.
+            let name = chain::chain(self.layout(), &disk.file)?.pop().unwrap_or_default();
+            let path = self.layout().path(&name);
+            Base::open(&path, qcow2::inspect(&path)?.bytes.min(disk.bytes))?.stored_bytes()
+        };
         disks.iter().map(base).sum()
     }
 
@@ -150,7 +166,7 @@ impl ReplicaStore {
         if let Some(Present::Point(entry)) = &present
             && entry.bytes == spec.bytes
             && entry.root == *root
-            && !self.manifest.doubted
+            && !self.is_top_doubted()
         {
             return Ok(Landing { disk, entry: entry.clone(), onto: Onto::Nothing });
         }
@@ -159,8 +175,12 @@ impl ReplicaStore {
         // A file has its name only once it is complete.
         let onto = match present {
             _ if self.layout().path(&file).exists() => Onto::Nothing,
-            Some(Present::Point(entry)) if self.rewriting => Onto::OldBase { name: entry.file },
-            Some(Present::Point(entry)) => Onto::Overlay { backing: entry.file },
+            Some(Present::Point(entry))
+                if self.rewriting || (entry.bytes == spec.bytes && self.is_base_of_parts(&entry)?) =>
+            {
+                Onto::OldBase { name: entry.file }
+            }
+            Some(Present::Point(entry)) => Onto::Overlay { backing: entry.file, old_bytes: entry.bytes },
             _ => {
                 self.filling_of(spec)?;
                 Onto::Base
@@ -208,6 +228,10 @@ impl ReplicaStore {
         }
         let before =
             before.and_then(|before| before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?)));
+        if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !filled {
+            // The index is still that of a fork's other side, and is turned when it is needed.
+            return Ok(());
+        }
         let is_trusted = self.trusted.remove(&spec.target);
         let is_known = filled || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
         if index.disk_bytes() > spec.bytes {
@@ -247,8 +271,10 @@ enum Onto {
     Overlay {
         /// The file of the point before.
         backing: String,
+        /// The size of the disk there.
+        old_bytes: u64,
     },
-    /// The base of the point before, which nobody needs any more.
+    /// The base of the point before, which nobody needs any more, or one that only parts have.
     OldBase {
         /// Its file.
         name: String,
@@ -272,8 +298,13 @@ impl Landing {
         };
         match &self.onto {
             Onto::Nothing => Ok(()),
-            Onto::Overlay { backing } => {
+            Onto::Overlay { backing, old_bytes } => {
                 let overlay = Overlay::create(layout, file, backing, *bytes)?;
+                let short = old_bytes % BLOCK_BYTES;
+                if old_bytes < bytes && short > 0 {
+                    // Its hash counts as that of zeroes once the disk has grown.
+                    overlay.write(old_bytes - short, &vec![0; short as usize])?;
+                }
                 apply(&|extent| overlay.apply(extent))?;
                 overlay.finish()
             }

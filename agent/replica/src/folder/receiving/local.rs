@@ -55,7 +55,7 @@ struct Pass<'a> {
 impl ReplicaStore {
     /// Refuses a seed where it would replace something: a point, or a change set that may become one.
     pub fn check_unseeded(&self) -> Result<(), Refusal> {
-        if self.manifest.points.is_empty() && self.staging.is_none() && self.applying.is_none() {
+        if self.manifest.points.is_empty() && self.state().staged.is_none_or(|staged| staged.tip.is_part()) {
             return Ok(());
         }
         let newest = self.manifest.newest().map_or(0, |point| point.sequence);
@@ -80,6 +80,7 @@ impl ReplicaStore {
         self.overtaken = true;
         let specs: Vec<DiskSpec> = disks.iter().map(|((spec, _), _)| spec.clone()).collect();
         tree::check_disks(&specs)?;
+        self.drop_parts()?;
         self.take_disks(&specs)?;
         self.save()?;
         let mut before = 0;
@@ -129,6 +130,8 @@ impl ReplicaStore {
         clock: &dyn Clock,
     ) -> Result<Point, Refusal> {
         let specs: Vec<DiskSpec> = disks.iter().map(|(spec, _)| spec.clone()).collect();
+        self.check_epochs(epochs)?;
+        self.drop_parts()?;
         // What a crash cut off before it was whole is begun anew; what was whole is completed.
         let state = self.admit(epochs, &specs, &[])?;
         if state.staged_whole {

@@ -5,9 +5,14 @@ pub mod fill;
 pub mod landing;
 pub mod local;
 pub(super) mod moved;
+pub(super) mod parts;
 pub(super) mod rehash;
 pub(super) mod rewrite;
 pub mod stage;
+mod turning;
+
+#[cfg(test)]
+mod parts_tests;
 
 #[cfg(test)]
 mod agreed_tests;

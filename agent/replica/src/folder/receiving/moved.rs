@@ -16,7 +16,7 @@ use crate::image::durable;
 impl ReplicaStore {
     /// Takes in what the disks of the VM are called now. The index of one that has another name goes with it.
     pub(in crate::folder) fn follow_names(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        let moved = self.manifest.newest().map(|newest| renamed(newest, disks)).unwrap_or_default();
+        let moved = self.top().map(|newest| renamed(newest, disks)).unwrap_or_default();
         for (now, before) in moved.iter().filter(|(now, _)| !self.moved.contains_key(*now)) {
             let (from, to) = (self.layout().index(before), self.layout().index(now));
             if from.exists() {
@@ -30,9 +30,9 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// A disk as the newest point lists it, under whatever name.
+    /// A disk of the content on top, under whatever name.
     pub(in crate::folder) fn listed(&self, target: &DiskTarget) -> Option<DiskEntry> {
-        let newest = self.manifest.newest()?;
+        let newest = self.top()?;
         let before = || newest.disk(self.moved.get(target)?);
         newest.disk(target).or_else(before).map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
     }

@@ -38,7 +38,7 @@ impl ReplicaStore {
         if let Some(Present::Point(entry)) = self.present(&spec.target)
             && entry.bytes == spec.bytes
             && changes.next.is_none()
-            && !self.manifest.doubted
+            && !self.is_top_doubted()
         {
             return Ok(entry.root);
         }
@@ -72,7 +72,7 @@ impl ReplicaStore {
 
     /// The leaves of the newest listed point, where they can stand in for blocks that did not change.
     fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<PageHashes>)>, Refusal> {
-        let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.manifest.doubted) else {
+        let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.is_top_doubted()) else {
             return Ok(None);
         };
         let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;

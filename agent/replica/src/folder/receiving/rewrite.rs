@@ -97,7 +97,8 @@ impl ReplicaStore {
 
     fn rewritable(&self, set: &ChangeSet) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
         let [point] = self.manifest.points.as_slice() else { return Ok(None) };
-        let is_needed = self.manifest.recovery_points > 0 || self.shared.is_pinned(point.sequence);
+        let has_parts = set.tip.is_part() || self.last_part().is_some();
+        let is_needed = has_parts || self.manifest.recovery_points > 0 || self.shared.is_pinned(point.sequence);
         let is_sound = !self.manifest.doubted && !self.is_damaged(point) && self.overwritten.is_empty();
         if is_needed || !is_sound || !self.shared.has_new_forms() {
             return Ok(None);

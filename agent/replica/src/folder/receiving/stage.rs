@@ -13,10 +13,11 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use super::fill::Present;
-use crate::folder::layout::{Layout, STAGED};
+use super::parts::follows_part;
+use crate::folder::layout::{Layout, STAGED, point_name};
 use crate::folder::manifest::Manifest;
 use crate::folder::store::{Epochs, ReplicaStore};
-use crate::image::change_set::{self, ChangeSetReader, ChangeSetWriter};
+use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
 use crate::image::digest::{Digest, DigestWriter};
 use crate::image::durable;
 use crate::image::extent::{self, Order};
@@ -65,12 +66,12 @@ impl Staging {
             return Ok(None);
         }
         let newest = manifest.newest().map_or(0, |point| point.sequence);
-        let found = change_set::inspect(&path).ok().and_then(|found| found.change_set);
-        let Some(set) = found.filter(|set| set.tip.sequence > newest) else {
+        let found = ChangeSetReader::open(&path).ok().and_then(|log| log.change_set().cloned());
+        let Some(set) = found.filter(|set| set.tip.point_number() > newest) else {
             durable::remove(&path)?;
             return Ok(None);
         };
-        let (writer, found) = ChangeSetWriter::resume(&path, u64::MAX)?;
+        let (writer, found) = ChangeSetWriter::resume_beating(&path, u64::MAX, &|| layout.pulse.beat())?;
         Ok(Some(Self { set, writer, digest: None, order: found.order, whole: found.complete }))
     }
 }
@@ -78,6 +79,10 @@ impl Staging {
 /// Whether two change sets are one, sent in two sessions.
 fn same(one: &ChangeSet, other: &ChangeSet) -> bool {
     ChangeSet { resume_at: 0, ..one.clone() } == ChangeSet { resume_at: 0, ..other.clone() }
+}
+
+fn name(tip: Tip) -> String {
+    format!("{}point {}", if tip.is_part() { "a part of " } else { "" }, tip.point_number())
 }
 
 fn refused(code: &str, message: String, remedy: &str) -> Refusal {
@@ -97,9 +102,13 @@ impl ReplicaStore {
         if self.applying.is_some() {
             self.land()?;
         }
-        if self.manifest.newest().is_some_and(|point| point.tip() == set.tip) {
+        if self.top().into_iter().chain(self.manifest.newest()).any(|entry| entry.tip() == set.tip) {
             return Ok(Begun::Listed);
         }
+        if self.last_part().is_some() && !follows_part(set) {
+            self.drop_parts()?;
+        }
+        self.drop_useless_parts(&[])?;
         self.check_set(set)?;
         let path = self.layout().path(STAGED);
         match self.staging.take() {
@@ -116,11 +125,17 @@ impl ReplicaStore {
                     "wait until the holder applies or discards it",
                 ));
             }
-            Some(staging) if same(&staging.set, set) && set.resume_at <= staging.writer.counts().extents => {
+            // The usual case after a break: the log is still open, and is not read again.
+            Some(staging) if same(&staging.set, set) && set.resume_at == staging.writer.counts().extents => {
+                self.staging = Some(staging);
+                return Ok(Begun::Staging(set.resume_at));
+            }
+            Some(staging) if same(&staging.set, set) && set.resume_at < staging.writer.counts().extents => {
                 let mut writer = staging.writer;
                 writer.flush()?;
                 drop(writer);
-                let (writer, found) = ChangeSetWriter::resume(&path, set.resume_at)?;
+                let (writer, found) =
+                    ChangeSetWriter::resume_beating(&path, set.resume_at, &|| self.layout().pulse.beat())?;
                 self.staging =
                     Some(Staging { set: set.clone(), writer, digest: None, order: found.order, whole: false });
                 return Ok(Begun::Staging(set.resume_at));
@@ -130,6 +145,11 @@ impl ReplicaStore {
         if set.resume_at != 0 {
             let message = format!("extent {} is not the next one", set.resume_at);
             return Err(refused(Code::BadResume.word(), message, "send the change set again from extent 0"));
+        }
+        // A commit that was given up may have had this number, and a file that exists counts as complete.
+        let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
+        for file in files.filter(|file| !self.overwritten.contains(file)) {
+            durable::remove(&self.layout().path(&file))?;
         }
         let writer = ChangeSetWriter::create(&path, Some(set))?;
         let digest = Some(DigestWriter::create(&path)?);
@@ -143,7 +163,7 @@ impl ReplicaStore {
         tree::check_disks(&disks)?;
         self.follow_names(&disks)?;
         if set.tip.root != tree::content_root_of(&set.disks) {
-            let message = format!("point {} does not match the root hash of its disks", set.tip.sequence);
+            let message = format!("{} does not match the root hash of its disks", name(set.tip));
             return Err(refused(Code::BadRoot.word(), message, "scan the disks again"));
         }
         let newest = self.state().newest;
@@ -151,14 +171,14 @@ impl ReplicaStore {
             && Some(base) != newest
             && !planted::is(Bug::BaseNotCompared)
         {
-            let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), |tip| format!("point {}", tip.sequence));
+            let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), name);
             let message =
                 format!("the change set is based on {}, but the replica is at {}", show(Some(base)), show(newest));
             return Err(refused(Code::BaseMismatch.word(), message, "compare hashes and send the differences"));
         }
         let listed = self.manifest.newest().map_or(0, |point| point.sequence);
-        if set.tip.sequence <= listed {
-            let message = format!("point {} is not newer than point {listed}", set.tip.sequence);
+        if set.tip.point_number() <= listed || self.has_landed(set) {
+            let message = format!("{} is not newer than point {listed} and what follows it", name(set.tip));
             return Err(refused(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {
@@ -298,7 +318,7 @@ impl ReplicaStore {
             }
         }
         self.drop_staged()?;
-        let message = format!("disk {} of point {} does not match its root hash", spec.target, set.tip.sequence);
+        let message = format!("disk {} of {} does not match its root hash", spec.target, name(set.tip));
         Err(refused(Code::RootMismatch.word(), message, "compare hashes and send the differences"))
     }
 

@@ -62,7 +62,7 @@ impl ReplicaStore {
     /// Whether the log of `set` alone makes its point of the newest one. The content of an added disk comes beside it.
     pub(in crate::folder) fn is_all_in_log(&self, set: &ChangeSet) -> bool {
         let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
-        !self.manifest.doubted && self.manifest.newest().is_some_and(has_disks)
+        !self.manifest.doubted && self.last_part().is_none() && self.manifest.newest().is_some_and(has_disks)
     }
 
     /// Adds the point of `set`, which has just been listed and changed `bytes` of the point `before`. A failure only leaves

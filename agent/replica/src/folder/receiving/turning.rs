@@ -1,0 +1,68 @@
+//! Brings a holder's index back to the content on top, after a fork or after parts were dropped. Everything blocks.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
+
+use crate::folder::chains::chain::PointDisk;
+use crate::folder::damage::verify::range_of;
+use crate::folder::manifest::DiskEntry;
+use crate::folder::reading::read_back::sound_leaves;
+use crate::folder::store::ReplicaStore;
+use crate::image::regions::REGION_BYTES;
+use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
+use crate::image::{HashIndex, Readable};
+
+const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
+
+impl ReplicaStore {
+    /// Has the index of `target` describe nothing until it is turned.
+    pub(in crate::folder) fn withdraw_index(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
+        self.trusted.remove(target);
+        let Some(mut index) = HashIndex::open_writable(&self.layout().index(target))? else { return Ok(()) };
+        index.set_root(None)?;
+        index.sync()
+    }
+
+    /// Reads only the leaves of `disk` that its index has otherwise. Returns whether the index describes it then.
+    pub(super) fn turn_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
+        self.withdraw_index(&disk.target)?;
+        let layout = self.layout();
+        let index = HashIndex::open_writable(&layout.index(&disk.target))?;
+        let Some(mut index) = index.filter(|index| index.disk_bytes() == disk.bytes) else { return Ok(false) };
+        let Some(leaves) = sound_leaves(layout, disk) else { return Ok(false) };
+        let content = {
+            let _names = self.shared.opening();
+            PointDisk::open(layout, &disk.file, disk.bytes)?
+        };
+        let mut region = 0;
+        while region * REGION_BYTES < disk.bytes {
+            let zeroes = index.zero_regions(region)?.min(leaves.zero_regions(region)?);
+            if zeroes == 0 {
+                let first = region * REGION_LEAVES;
+                let indexed = index.node_hashes(LEAF_BYTES, first, REGION_LEAVES as u32)?;
+                let pairs = (first..).zip(indexed.into_iter().zip(leaves.read(first, REGION_LEAVES)?));
+                for (leaf, _) in pairs.filter(|(_, (indexed, wanted))| indexed != wanted) {
+                    index_leaf(&mut index, &content, disk, leaf)?;
+                }
+            }
+            region += zeroes.max(1);
+            layout.pulse.beat();
+        }
+        if index.compute_root()? != Some(disk.root) {
+            return Ok(false);
+        }
+        // The hashes first: a power cut must not leave the new root over old hashes.
+        index.sync()?;
+        index.set_root(Some(disk.root))?;
+        index.sync().map(|()| true)
+    }
+}
+
+fn index_leaf(index: &mut HashIndex, content: &PointDisk, disk: &DiskEntry, leaf: u64) -> Result<(), Refusal> {
+    let range = range_of(disk, leaf);
+    let mut data = vec![0; (range.end - range.start) as usize];
+    content.read_at(range.start, &mut data)?;
+    let blocks = (range.start..).step_by(BLOCK_BYTES as usize).zip(data.chunks(BLOCK_BYTES as usize));
+    let hashes: Vec<Hash> = blocks.map(|(at, block)| tree::data_hash(disk.bytes, at, block)).collect();
+    index.patch(range.start / BLOCK_BYTES, &hashes)
+}
