@@ -8,6 +8,7 @@ use std::path::Path;
 use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
+use landfall_replica::folder::Manifest;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 
 use crate::{LONG, SOON, cluster};
@@ -88,9 +89,12 @@ fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
         node.try_cli(["vm", "show", "work"]).map(drop).map_err(|failure| failure.to_string())
     });
     node.cli(["vm", "enable", "work", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"]);
-    let before = eventually(LONG, "a first point", || Some(newest(r.first())).filter(|point| *point > 0).ok_or("none"));
-
     change(&disk, 1);
+    arrives(r.first(), &disk);
+
+    // Not even a part fits beside the state's room.
+    mount_remount(&data_dir, MountFlags::empty(), c"size=100m").unwrap();
+    change(&disk, 2);
     lack(node);
     node.cli(["settings", "set", "apply_vm_limit=7"]);
     assert_eq!(node.exit_status(), None);
@@ -107,9 +111,17 @@ fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
     lack(node);
 
     small.enlarge();
-    eventually(LONG, "replication to go on", || {
-        let point = newest(r.first());
-        if point > before { Ok(()) } else { Err(format!("still {point}")) }
+    arrives(r.first(), &disk);
+}
+
+/// Waits until the newest point at `holder` has the content of `disk`.
+fn arrives(holder: &Node, disk: &Path) {
+    let wanted = blake3::hash(&fs::read(disk).unwrap());
+    let manifest =
+        holder.storage_path().join(holder.cli(["vm", "show", "work"])["id"].as_str().unwrap()).join("manifest");
+    eventually(LONG, "a point with the changes", || {
+        let newest = Manifest::load(&manifest).unwrap().and_then(|mut manifest| manifest.points.pop());
+        newest.is_some_and(|point| wanted == point.disks[0].root.0)
     });
 }
 

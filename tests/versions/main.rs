@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod mixed;
+mod small_root;
 mod stage;
 mod stored;
 mod upgrade;

@@ -57,27 +57,33 @@ impl Senders {
 
 impl Sender {
     /// Fetches the indexes of the holder's `newest` point if another node has sent that. Only before the first cycle: a
-    /// later comparison is intended.
-    pub(super) async fn borrow_indexes(&self, line: &mut SenderState, newest: Option<Tip>) -> Result<(), Refusal> {
+    /// later comparison is intended. Returns whether they have come.
+    pub(super) async fn borrow_indexes(&self, line: &mut SenderState, newest: Option<Tip>) -> Result<bool, Refusal> {
         let own = line.record.acknowledged.as_ref().map(|content| content.tip.root);
-        let missing = newest.filter(|newest| !line.borrowed && own != Some(newest.root));
+        let missing = newest.filter(|newest| !line.borrowed && !newest.is_part() && own != Some(newest.root));
         if missing.is_some() && self.is_own() {
             self.take_indexes(line).await?;
         }
         line.borrowed = true;
-        let Some(tip) = missing.filter(|_| !self.is_own()) else { return Ok(()) };
+        let Some(tip) = missing else { return Ok(false) };
+        if self.is_own() {
+            return Ok(line.record.acknowledged.is_some());
+        }
         let to_compare = self.primary.resync.is_some_and(|asked| self.tally.is_to_resync(asked));
         if to_compare || !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
-            return Ok(());
+            return Ok(false);
         }
         match self.fetch(tip.root).await {
             Ok(disks) => {
                 line.record.scans.clear();
                 line.record.acknowledged = Some(PointContent { tip, disks });
+                Ok(true)
             }
-            Err(why) => tracing::info!(vm = %self.primary.vm.name, why, "no other host has the VM's indexes"),
+            Err(why) => {
+                tracing::info!(vm = %self.primary.vm.name, why, "no other host has the VM's indexes");
+                Ok(false)
+            }
         }
-        Ok(())
     }
 
     async fn fetch(&self, content: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
@@ -115,7 +121,7 @@ impl Sender {
             let IndexAnswer::Regions(part) = self.ask(from, asked).await? else { return Err(unexpected()) };
             let (folder, target) = (self.sender_folder.folder.clone(), disk.target.clone());
             let pushed = blocking(move || {
-                room::check_index(&folder, &target, part.blocks.len() as u64 / 32 * BLOCK_BYTES)?;
+                let _room = room::reserve_index(&folder, &target, part.blocks.len() as u64 / 32 * BLOCK_BYTES)?;
                 open.0.push_part(first, &part).map(|next| (open, next))
             });
             (open, next) = pushed.await.map_err(|refusal| refusal.message)?;

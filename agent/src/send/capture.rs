@@ -4,46 +4,35 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::message::reading::DiskReading;
-use landfall_proto::model::{DiskSpec, Primary};
+use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
-use landfall_vm::aside::{BrokeOff, aside};
-
-use super::identity::Announcement;
-use super::scanning::{Found, Job, Scanned};
-use crate::decide::send::disk_size;
-use crate::node::Node;
-use crate::node::blocking::blocking;
-pub use crate::send::folder::SenderFolder;
-use crate::send::record::Record;
-use crate::send::written::{Written, refuse_torn};
-use landfall_replica::image::LastScan;
 use landfall_replica::image::tree::content_root_of;
-use landfall_vm::instant::{Instant, Mark};
-use landfall_vm::service::{FreezeMethod, Image};
+use landfall_replica::image::{Blocks, LastScan};
+use landfall_vm::aside::{BrokeOff, aside};
+use landfall_vm::instant::Mark;
+use landfall_vm::service::{FreezeMethod, Frozen, Image};
 use landfall_vm::standstill::Standstill;
 
-/// What a capture compares with.
-#[derive(Clone, Debug)]
-pub enum Base {
-    /// The content of the holder's newest point; each disk's index is named by its root.
-    Point(Tip, Vec<(DiskTarget, Root)>),
-    /// Content that was sent or compared while the VM ran, as the fuzzy indexes describe it. The tip is the holder's
-    /// point that it builds on, if any. Only disks whose index covers their whole scan have a scan here.
-    Fuzzy(Option<Tip>, Vec<(DiskTarget, LastScan)>),
-}
+use super::Sender;
+use super::identity::Announcement;
+use super::scanning::{Found, Job, Outcome, Scanned};
+use crate::decide::send::disk_size;
+use crate::node::blocking::blocking;
+pub use crate::send::folder::SenderFolder;
+use crate::send::written::{end_marked, refuse_torn};
 
-impl Base {
-    /// The holder's newest point, if it has one.
-    pub fn tip(&self) -> Option<Tip> {
-        match self {
-            Self::Point(tip, _) => Some(*tip),
-            Self::Fuzzy(tip, _) => *tip,
-        }
-    }
+/// What has become of an instant.
+pub(super) enum Capture {
+    Point(Captured),
+    /// Only a new `mark`, up to which this was `written` to each disk.
+    Deferred {
+        written: Vec<Option<Blocks>>,
+        mark: Mark,
+    },
 }
 
 /// What was captured.
@@ -51,6 +40,8 @@ impl Base {
 pub struct Captured {
     /// The change set; its extents are in the spool.
     pub change_set: ChangeSet,
+    /// The bytes that it changes.
+    pub bytes: u64,
     /// How the instant was held.
     pub method: FreezeMethod,
     /// For how long the VM stood still.
@@ -63,102 +54,69 @@ pub struct Captured {
     pub scans: Vec<(DiskTarget, LastScan)>,
 }
 
-/// What is to be captured.
-pub struct Subject<'a> {
-    /// The VM.
-    pub primary: &'a Primary,
-    /// What the other site has to learn of its disks first, if anything.
-    pub(super) announcement: Option<&'a mut Announcement>,
-    /// What to compare with.
-    pub base: Base,
-    /// The number of the point that it makes.
-    pub sequence: u64,
-    /// What is remembered of earlier scans.
-    pub record: &'a Record,
-    /// The known changes.
-    pub written: Written,
-}
-
-/// Captures the instant that was `begun`: its change set is in the spool when this returns.
-pub async fn capture(
-    node: &Node,
-    sender_folder: &SenderFolder,
-    subject: Subject<'_>,
-    begun: (Standstill, Instant),
-) -> Result<Captured, Refusal> {
-    let clock = &node.outside.clock;
-    let Subject { primary, announcement, base, sequence, record, written } = subject;
-    let (standstill, Instant { frozen, views, .. }) = begun;
-    let taken_at = clock.wall();
-    let stopped = frozen.method == FreezeMethod::Off;
-    let job = Job {
-        sender_folder: sender_folder.clone(),
-        clock: Arc::clone(clock),
-        disks: primary.vm.disks.clone(),
-        images: frozen.images.clone(),
-        views,
-        written,
-        base: base.clone(),
-        record: record.clone(),
-        run: frozen.run,
-        stopped,
-        identifies: announcement.is_some(),
-    };
-    let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
-        Refusal::new(Class::Failed, "scan", "the scan of the disks ended unexpectedly; the agent's log shows where")
-    });
-    let is_whole = refuse_torn(node, primary.vm.id, frozen.method, Duration::ZERO).await;
-    let scanned = match is_whole.and(scanned).and_then(|scanned| scanned) {
-        Ok(scanned) => scanned,
-        Err(refusal) => {
-            drop(standstill.end().await);
-            return Err(refusal);
+impl Sender {
+    /// Does `job`, and ends its instant. The change set of point `sequence` is in the spool then, unless it is deferred.
+    /// The other site gets the `announcement` of its disks first.
+    pub(super) async fn capture(
+        &self,
+        job: Job,
+        standstill: Standstill,
+        sequence: u64,
+        announcement: Option<&mut Announcement>,
+    ) -> Result<Capture, Refusal> {
+        let Self { node, primary, sender_folder, .. } = self;
+        let Frozen { method, run, consistency, .. } = job.instant.frozen;
+        let backlog = Arc::clone(&job.backlog);
+        let taken_at = node.outside.clock.wall();
+        let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
+            Refusal::new(Class::Failed, "scan", "the scan of the disks ended unexpectedly; the agent's log shows where")
+        });
+        let is_whole = refuse_torn(node, primary.vm.id, method, Duration::ZERO).await;
+        let scanned = match is_whole.and(scanned).flatten() {
+            Ok(Outcome::Spooled(scanned)) => *scanned,
+            Ok(Outcome::Deferred(written)) => {
+                return Ok(Capture::Deferred {
+                    written,
+                    mark: end_marked(node, standstill, backlog.kept_mark()).await?,
+                });
+            }
+            Err(refusal) => {
+                drop(standstill.end().await);
+                return Err(refusal);
+            }
+        };
+        // Last of all, so that a VM that leaves this node next takes the mark along.
+        let tip = Tip { sequence, root: content_root_of(&scanned.found.disks) };
+        let thawed = standstill.end_as(Mark(tip.root), backlog.kept_mark()).await?;
+        sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));
+        if let Some(needed) = scanned.writer.lacks() {
+            sender_folder.room.lacks(needed, node.outside.clock.now());
         }
-    };
-    // Last of all, so that a VM that leaves this node next takes the mark along.
-    let mark = Mark(content_root_of(&scanned.found.disks));
-    let thawed = standstill.end_as(mark, base.tip().map(|tip| Mark(tip.root))).await?;
-    sender_folder.record_instant(sequence, stopped.then_some(frozen.run));
-    if let Some(needed) = scanned.writer.lacks() {
-        sender_folder.room.lacks(needed, clock.now());
-    }
-    let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings, replaced } } = scanned;
-    // Before the seal: after a crash a sealed change set is sent, and nothing would know what it has replaced.
-    let announced = match announcement {
-        Some(announcement) => announcement.make(node, primary, sequence, &replaced).await,
-        None => Ok(()),
-    };
-    let change_set = ChangeSet {
-        base: base.tip(),
-        tip: Tip { sequence, root: content_root_of(&disks) },
-        disks,
-        taken_at,
-        consistency: frozen.consistency,
-        stays: false,
-        resume_at: 0,
-    };
-    let sealed = change_set.clone();
-    let sender_folder = sender_folder.clone();
-    blocking(move || {
-        let _turn = turn;
-        let outcome = announced.and_then(|()| writer.seal(Some(&sealed)));
-        drop(writer);
-        outcome.inspect_err(|_| give_up(&sender_folder, base, &sealed))
-    })
-    .await?;
-    let stood_still_micros = thawed.stood_still_micros;
-    Ok(Captured { change_set, method: frozen.method, stood_still_micros, missed, readings, scans })
-}
-
-/// Removes what was made for a `change_set` that is not sent. Blocks.
-fn give_up(sender_folder: &SenderFolder, base: Base, change_set: &ChangeSet) {
-    // What the next capture compares with, or is guessed by.
-    let kept = match base {
-        Base::Point(_, disks) => disks,
-        Base::Fuzzy(..) => change_set.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
-    };
-    if let Err(refusal) = sender_folder.give_up(&kept) {
-        tracing::warn!(%refusal, "an abandoned change set could not be removed");
+        let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings, replaced } } = scanned;
+        // Before the seal: after a crash a sealed change set is sent, and nothing would know what it has replaced.
+        let announced = match announcement {
+            Some(announcement) => announcement.make(node, primary, sequence, &replaced).await,
+            None => Ok(()),
+        };
+        let change_set =
+            ChangeSet { base: backlog.base, tip, disks, taken_at, consistency, stays: false, resume_at: 0 };
+        let sealed = change_set.clone();
+        let sender_folder = sender_folder.clone();
+        let bytes = writer.counts().bytes;
+        blocking(move || {
+            let _turn = turn;
+            let outcome = announced.and_then(|()| writer.seal(Some(&sealed)));
+            drop(writer);
+            if outcome.is_err()
+                && let Err(refusal) = sender_folder.give_up(&backlog.roots())
+            {
+                tracing::warn!(%refusal, "an abandoned change set could not be removed");
+            }
+            outcome
+        })
+        .await?;
+        let stood_still_micros = thawed.stood_still_micros;
+        Ok(Capture::Point(Captured { change_set, bytes, method, stood_still_micros, missed, readings, scans }))
     }
 }
 

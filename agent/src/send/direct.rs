@@ -14,7 +14,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::{DirectFile, Readable, Stretch};
 use landfall_vm::aside::wait;
 use landfall_vm::instant::Instant;
-use landfall_vm::service::{FreezeMethod, Image, VmState};
+use landfall_vm::service::{Image, VmState};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -49,19 +49,14 @@ impl Offered {
         Self { run: instant.frozen.run, images, files }
     }
 
+    /// Whether it has no disk.
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     /// A disk that is not among `images` may only be slow to answer.
     fn has_other_image(&self, images: &[Image]) -> bool {
         self.images.iter().any(|then| images.iter().any(|now| now.target == then.target && now.path != then.path))
-    }
-
-    /// Refuses the `closing` instant if the VM has lost the mark by a restart or a new image. It would be read under a job.
-    pub(super) fn refuse_lost(&self, closing: &Instant) -> Result<(), Refusal> {
-        let is_lost = closing.views.iter().any(|view| !view.is_tracked() && self.files.contains_key(&view.target));
-        let has_changed = closing.frozen.run != self.run || self.has_other_image(&closing.frozen.images);
-        match is_lost && has_changed && closing.frozen.method != FreezeMethod::Off {
-            true => Err(overtaken()),
-            false => Ok(()),
-        }
     }
 }
 

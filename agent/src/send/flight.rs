@@ -6,6 +6,7 @@ use landfall_proto::{Code, Refusal};
 use landfall_vm::aside::{aside, wait};
 use tokio::sync::mpsc;
 
+use super::backlog::Backlog;
 use super::capture::discard;
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
@@ -24,6 +25,7 @@ impl Sender {
         match fate(flight, session.newest, session.staged, &self.primary.vm.disks) {
             Fate::Resend => Ok(()),
             Fate::Drop => self.drop_flight(line).await,
+            Fate::Listed if flight.tip.is_part() => Ok(self.part_landed(line, session.newest).await?),
             Fate::Listed => {
                 let point = Point {
                     sequence: flight.tip.sequence,
@@ -44,12 +46,9 @@ impl Sender {
 
     pub(super) async fn drop_flight(&self, line: &mut SenderState) -> Result<(), Trouble> {
         line.flight = None;
-        let sender_folder = self.sender_folder.clone();
-        Ok(blocking(move || {
-            let _turn = sender_folder.enter();
-            discard(&sender_folder.spool())
-        })
-        .await?)
+        // They are of the instant that is dropped.
+        line.record.scans.clear();
+        Ok(self.in_folder(|folder| discard(&folder.spool())).await?)
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
@@ -65,49 +64,56 @@ impl Sender {
         tracing::warn!(vm = %self.primary.vm.name, ?back, "the change set that was being sent is dropped");
         if back == Back::Compare {
             line.record.acknowledged = None;
+            self.drop_backlog(line).await?;
         }
         self.drop_flight(line).await
     }
 
-    /// Sends the change set in flight, from where the holder already has it.
+    /// Sends the change set in flight, from where the holder already has it. Returns the holder's answer; an older holder
+    /// takes a part of a first copy without one.
     pub(super) async fn send_flight(
         &self,
         line: &SenderState,
         session: &mut Session,
         turn: &mut Turn,
-    ) -> Result<(Point, bool), Trouble> {
+    ) -> Result<Option<(Point, bool)>, Trouble> {
         let Some(mut change_set) = line.flight.clone() else {
             return Err(Trouble::Lost("there is nothing to send".to_owned()));
         };
         let staged = session.staged.filter(|staged| staged.tip == change_set.tip);
         change_set.resume_at = staged.map_or(0, |staged| staged.extents);
         let first = change_set.resume_at;
-        let mut spool = self.read_spool(first);
-        session.begin(change_set).await?;
+        let fills =
+            change_set.tip.is_part() && change_set.base.is_none() && staged.is_none() && !self.takes_parts(session);
+        let mut spool = self.read_spool(first, if fills { Purpose::Fill } else { Purpose::ChangeSet });
+        if !fills {
+            session.begin(change_set).await?;
+        }
         let mut extents = first;
         // After a reversal, this change set holds all that differs from the old disks.
         let total = self.figures.borrow().in_flight.map_or(0, |flight| flight.bytes);
-        let progress = (line.record.points.is_empty() && session.lists_points()).then(|| Progress::of(self, total));
+        let progress = (line.progress.is_none() && line.record.points.is_empty() && session.lists_points())
+            .then(|| Progress::of(self, total));
         while let Some(extent) = spool.recv().await {
             let parcel = extent.map_err(Trouble::Spoilt)?;
-            progress.iter().for_each(|progress| progress.sent(parcel.content));
+            progress.iter().chain(&line.progress).for_each(|progress| progress.sent(parcel.content));
             session.carry(parcel, Some(&mut *turn)).await?;
             extents += 1;
         }
-        let acknowledged = session.end(extents).await?;
+        let acknowledged = if fills { None } else { Some(session.end(extents).await?) };
         session.staged = None;
         Ok(acknowledged)
     }
 
     /// Reads and packs the spool's extents ahead, from number `first`. If the spool cannot be read, the last item is an
     /// error.
-    fn read_spool(&self, first: u64) -> mpsc::Receiver<Result<Parcel, Refusal>> {
+    fn read_spool(&self, first: u64, purpose: Purpose) -> mpsc::Receiver<Result<Parcel, Refusal>> {
         let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
         let spool = self.sender_folder.spool();
         // The change set of a failed-over VM does not leave this host.
         let compression =
             if self.is_own() { Compression::Off } else { self.node.state().resolved_settings().compression };
-        let mut wrapper = Wrapper::new(Purpose::ChangeSet, compression);
+        let mut wrapper = Wrapper::new(purpose, compression);
         drop(aside(move || {
             let mut read = || {
                 // The holder checks each extent's hash, and a refusal makes the sender take another instant.
@@ -148,6 +154,7 @@ impl Sender {
         blocking(move || {
             let _turn = sender_folder.enter();
             record.save(&sender_folder.folder)?;
+            Backlog::remove(&sender_folder)?;
             discard(&sender_folder.spool())?;
             sender_folder.indexes()?.retain(&disks)
         })

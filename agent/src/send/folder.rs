@@ -9,9 +9,10 @@ use landfall_proto::id::{DiskTarget, Root};
 use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::send::capture::discard;
+use crate::send::backlog::DiskBacklog;
+use crate::send::capture::{discard, lost_index};
 use crate::send::room::{Room, SPOOL};
-use landfall_replica::image::IndexFolder;
+use landfall_replica::image::{HashIndex, IndexFolder};
 
 /// Where the senders of one VM keep its indexes and its spool.
 #[derive(Clone, Debug)]
@@ -42,6 +43,11 @@ impl SenderFolder {
     /// The indexes.
     pub fn indexes(&self) -> Result<IndexFolder, Refusal> {
         IndexFolder::open(&self.folder.join("index"))
+    }
+
+    /// The index of `disk`, in a form that can be updated. No update may be open, because its log would be removed.
+    pub(super) fn index_of(&self, disk: &DiskBacklog) -> Result<HashIndex, Refusal> {
+        self.indexes()?.find_to_update(&disk.spec.target, &disk.root)?.ok_or_else(|| lost_index(&disk.spec.target))
     }
 
     /// Removes the files of an abandoned capture, except the indexes of `disks`.

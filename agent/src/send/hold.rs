@@ -96,6 +96,11 @@ impl Sender {
             return;
         }
         line.record.acknowledged = None;
+        if self.saved_backlog().await.ok().flatten().is_some_and(|saved| saved.resync == self.primary.resync) {
+            // That comparison has begun.
+            return;
+        }
+        drop(self.drop_backlog(line).await);
         // If it cannot be removed, the next capture replaces it.
         drop(self.drop_flight(line).await);
     }
@@ -130,9 +135,11 @@ impl Sender {
         Ok(())
     }
 
-    /// Shows the change set that is about to be sent.
+    /// Shows the change set that is about to be sent, if it is an instant.
     pub(super) async fn record_flight(&self, line: &SenderState) {
-        let Some(flight) = &line.flight else { return };
+        let Some(flight) = line.flight.as_ref().filter(|flight| !flight.tip.is_part()) else {
+            return self.figures.send_modify(|figures| figures.in_flight = None);
+        };
         let spool = self.sender_folder.spool();
         let length = blocking(move || Ok(std::fs::metadata(&spool).map_or(0, |found| found.len())));
         let bytes = length.await.unwrap_or_default();

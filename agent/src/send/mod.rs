@@ -4,7 +4,8 @@
 //! reads its disks again only if the holder's newest content belongs to another history.
 //!
 //! The sender keeps a hash of every 4 KiB block that the holder has, and spools the blocks that differ. If the VM service says
-//! what was written, only that is read, and the index is updated in place. Whole disks of such a VM are read directly (`direct`) or in
+//! what was written, only that is read, and the index is updated in place. Whatever is too much for one spool becomes a `backlog`, which
+//! goes in `rounds` of parts. Those are read directly (`direct`) or in
 //! slices (`slices`), so that a migration never waits for a copy. The index follows a VM that migrates (`borrow`). Once a week the cycles also
 //! read the disks, a slice each, to check the tracking (`check`).
 
@@ -18,6 +19,7 @@ pub mod transfers;
 pub mod unfollowed;
 
 mod application;
+mod backlog;
 mod borrow;
 mod busy;
 pub mod capture;
@@ -41,9 +43,13 @@ pub mod reading_order;
 pub mod record;
 mod roles;
 pub mod room;
+mod rounds;
 mod scanning;
 pub mod session;
 mod slices;
+mod sources;
+mod state;
+mod survey;
 mod untracking;
 pub mod written;
 
@@ -56,13 +62,13 @@ use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
-use landfall_proto::id::{Epoch, NodeName, Root, UnixMillis};
+use landfall_proto::id::NodeName;
 use landfall_proto::level::Form;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
-use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
+use landfall_proto::message::data::{Extent, Hello, Tip};
 use landfall_proto::model::Primary;
-use landfall_proto::seam::Time;
+
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
@@ -71,16 +77,17 @@ use crate::decide::send::patience::lasting;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::send::capture::{SenderFolder, discard};
+use crate::send::capture::SenderFolder;
 use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
 use crate::send::record::Record;
 use crate::send::session::{Meter, Session, Trouble};
+use crate::send::state::{SenderState, load};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
 use landfall_api::events::Happening;
-use landfall_replica::image::{extent, inspect};
+use landfall_replica::image::extent;
 
 /// Extents between the reader of a spool or disk and its session, 2 MiB at most: the network has a window of its own.
 const EXTENTS_AHEAD: usize = 4;
@@ -124,52 +131,10 @@ pub struct Sender {
     pub tally: Tally,
 }
 
-struct SenderState {
-    at: Option<Location>,
-    /// The assignment of the newest notice that was followed.
-    heard: Option<Epoch>,
-    record: Record,
-    flight: Option<ChangeSet>,
-    session: Option<Session>,
-    /// Whether the holder could not confirm its role when it took the last change set.
-    doubt: bool,
-    /// The assignment whose node could not be reached at the last try.
-    silent: Option<Epoch>,
-    /// When the other side's clock was last asked for.
-    clock_asked: Option<Time>,
-    /// Whether the other nodes were asked for their indexes.
-    borrowed: bool,
-    /// Whether the last try ended without a session.
-    unadmitted: bool,
-    /// The content of the last instant, if the VM service knew what was written before it.
-    tracked: Option<Root>,
-    /// Whether the guest is frozen for this cycle on request.
-    is_freeze_asked: bool,
-    outdated: Option<outdated::Outdated>,
-    announcement: Option<identity::Announcement>,
-    application: crate::decide::send::application::History,
-    patience: crate::decide::send::patience::Patience,
-}
-
-/// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
-/// no instant, and one of an earlier relationship does not match the other side's content. Blocks.
-fn load(sender_folder: &SenderFolder, relationship: UnixMillis) -> Result<(Record, Option<ChangeSet>), Refusal> {
-    let (folder, spool) = (&sender_folder.folder, sender_folder.spool());
-    let _turn = sender_folder.enter();
-    std::fs::create_dir_all(folder)
-        .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
-    let (record, is_new) = Record::load(folder, relationship);
-    if is_new {
-        discard(&spool)?;
-        record.save(folder)?;
-        return Ok((record, None));
-    }
-    let sealed = spool.exists().then(|| inspect(&spool)).transpose();
-    let sealed = sealed.unwrap_or_else(|refusal| {
-        tracing::warn!(%refusal, "a waiting change set cannot be read: a new one is taken");
-        None
-    });
-    Ok((record, sealed.filter(|found| found.complete).and_then(|found| found.change_set)))
+/// What a try has brought to the holder.
+enum Landed {
+    Part,
+    Point,
 }
 
 impl Sender {
@@ -183,24 +148,7 @@ impl Sender {
             (Record { relationship, ..Record::default() }, None)
         });
         self.tally.load(&self.sender_folder.folder).await;
-        let mut line = SenderState {
-            patience: Default::default(),
-            at: None,
-            heard: None,
-            record,
-            flight,
-            session: None,
-            doubt: false,
-            silent: None,
-            clock_asked: None,
-            borrowed: false,
-            unadmitted: false,
-            tracked: None,
-            is_freeze_asked: false,
-            outdated: None,
-            announcement: None,
-            application: Default::default(),
-        };
+        let mut line = SenderState { record, flight, ..SenderState::default() };
         self.show_points(&line);
         self.forget_if_asked(&mut line).await;
         self.hold_back(&line).await;
@@ -241,15 +189,23 @@ impl Sender {
         let mut logged = None;
         let began = self.node.outside.clock.now();
         let before = self.tally.traffic();
+        let mut progressed = began;
         loop {
-            let trouble = match self.attempt(line).await {
-                Ok(()) => {
+            let trouble = match Box::pin(self.attempt(line)).await {
+                Ok(Landed::Part) => {
+                    failures = 0;
+                    redirects = 0;
+                    progressed = self.node.outside.clock.now();
+                    self.tally.save(&self.sender_folder.folder).await;
+                    continue;
+                }
+                Ok(Landed::Point) => {
                     let took = self.node.outside.clock.now().since(began);
                     return self.end_cycle(line, took, self.tally.traffic().since(before), failures);
                 }
                 Err(trouble) => trouble,
             };
-            line.session = None;
+            line.failed(&trouble);
             self.tally.save(&self.sender_folder.folder).await;
             if logged.replace(trouble.refusal()) != Some(trouble.refusal()) {
                 tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", trouble.refusal());
@@ -263,7 +219,7 @@ impl Sender {
                 Trouble::NotHere => line.at = None,
                 _ => {}
             }
-            let is_early = self.node.outside.clock.now().since(began) < self.quiet_while_busy();
+            let is_early = self.node.outside.clock.now().since(progressed) < self.quiet_while_busy();
             if self.waits_for_shutdown(&trouble) || (hold::is_busy(&trouble) && is_early) {
                 self.activity(Activity::Waiting);
                 sleep(busy::PAUSE).await;
@@ -289,19 +245,23 @@ impl Sender {
                 figures.fault = Some(fault);
                 figures.reading.0.failures += u64::from(!held);
             });
-            // A notice that the replica has moved, or is no longer paused, ends the wait.
-            let moved = self.heard.wait_for(|heard| {
-                heard.as_ref().is_some_and(|heard| line.heard.is_none_or(|known| known < heard.epoch))
-            });
-            tokio::select! {
-                () = sleep(again.after) => {}
-                _ = moved => {}
-                () = self.nudge.notified() => {}
-            }
+            self.back_off(line, again.after).await;
             if failures == 1 {
                 let message = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
+        }
+    }
+
+    /// Waits before the next try. A notice that the replica has moved, or is no longer paused, ends the wait.
+    async fn back_off(&mut self, line: &SenderState, pause: Duration) {
+        let moved = self
+            .heard
+            .wait_for(|heard| heard.as_ref().is_some_and(|heard| line.heard.is_none_or(|known| known < heard.epoch)));
+        tokio::select! {
+            () = sleep(pause) => {}
+            _ = moved => {}
+            () = self.nudge.notified() => {}
         }
     }
 
@@ -313,8 +273,8 @@ impl Sender {
         tracing::debug!(%vm, point, sent_bytes, wire_bytes, took_us, failures, "point acknowledged");
     }
 
-    /// One try: everything that is still missing for the point that is due.
-    async fn attempt(&mut self, line: &mut SenderState) -> Result<(), Trouble> {
+    /// One try to bring the point that is due to the holder, or the next part of it.
+    async fn attempt(&mut self, line: &mut SenderState) -> Result<Landed, Trouble> {
         let was_unadmitted = std::mem::replace(&mut line.unadmitted, true);
         self.listen(line);
         let at = self.locate(line).await?;
@@ -333,32 +293,48 @@ impl Sender {
         }
         self.reconcile_flight(line, &session).await?;
         if line.flight.is_none() {
-            let (sender_folder, now) = (self.sender_folder.clone(), self.node.outside.clock.now());
-            blocking(move || sender_folder.room.check(&sender_folder.folder, now)).await?;
-            self.refuse_known_older_disks(line)?;
-            self.activity(Activity::Comparing);
-            self.borrow_indexes(line, session.newest).await?;
-            let base = prepare::base(self, line.record.acknowledged.clone(), &mut session).await?;
-            self.activity(Activity::Capturing);
-            self.take_instant(line, base, &session).await?;
+            self.take_flight(line, &mut session).await?;
         }
         self.record_flight(line).await;
         let mut turn = self.transfers.turn(Arc::clone(&self.node.outside.clock)).await;
-        self.activity(Activity::Sending);
+        let is_part = line.flight.as_ref().is_some_and(|flight| flight.tip.is_part());
+        self.activity(if is_part && !session.lists_points() { Activity::Copying } else { Activity::Sending });
         let sent = unless_moved(self.heard.clone(), &at, self.send_flight(line, &mut session, &mut turn)).await;
         drop(turn);
         if let Err(trouble) = &sent {
             self.fall_back(line, trouble).await?;
         }
-        let (point, confirmed) = sent?;
-        session.newest = Some(Tip { sequence: point.sequence, root: point.root });
-        self.acknowledged(line, point, confirmed).await?;
+        let sent = sent?;
+        session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
+        match sent {
+            Some((point, confirmed)) if !is_part => {
+                session.points = vec![point.clone()];
+                self.acknowledged(line, point, confirmed).await?;
+            }
+            answer => {
+                line.doubt = answer.is_some_and(|(_, confirmed)| !confirmed);
+                self.part_landed(line, session.newest).await?;
+            }
+        }
         if line.doubt {
             line.at = None;
         } else {
             line.session = Some(session);
         }
-        Ok(())
+        Ok(if is_part { Landed::Part } else { Landed::Point })
+    }
+
+    /// Does `work` on the sender's files, once no other thread does.
+    async fn in_folder<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&SenderFolder) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let folder = self.sender_folder.clone();
+        blocking(move || {
+            let _turn = folder.enter();
+            work(&folder)
+        })
+        .await
     }
 
     fn activity(&self, activity: Activity) {
@@ -396,12 +372,8 @@ impl Sender {
         if !line.record.learn(&session.points) {
             return Ok(());
         }
-        let (sender_folder, record) = (self.sender_folder.clone(), line.record.clone());
-        blocking(move || {
-            let _turn = sender_folder.enter();
-            record.save(&sender_folder.folder)
-        })
-        .await?;
+        let record = line.record.clone();
+        self.in_folder(move |folder| record.save(&folder.folder)).await?;
         self.show_points(line);
         Ok(())
     }

@@ -8,9 +8,9 @@ use landfall_replica::image::{FileStamp, Image};
 use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
-use super::capture::Base;
+use super::backlog::Backlog;
 use super::session::Trouble;
-use super::written::Written;
+
 use super::{Sender, SenderState};
 use crate::node::blocking::blocking;
 
@@ -30,7 +30,7 @@ pub(super) struct Doubt {
     taken_at: UnixMillis,
     /// Whether a comparison with the holder has found differences already.
     has_differences: bool,
-    /// Their roots in that point, if this host knows them.
+    /// Their roots at the holder.
     roots: Vec<(DiskTarget, Root)>,
 }
 
@@ -50,18 +50,20 @@ impl Sender {
         }
     }
 
-    /// What must not have changed at `instant`. `None` unless another host has sent the point that is the `base`.
+    /// What must not have changed at `instant`. `None` unless another host has sent the point that `backlog` starts from.
     pub(super) async fn doubt(
         &self,
         line: &SenderState,
         instant: &Instant,
-        base: &Base,
-        compared: &Written,
+        backlog: &Backlog,
     ) -> Result<Option<Doubt>, Refusal> {
         let is_confirmed = self.primary.resync.is_some_and(|asked| asked > self.primary.sender_epoch.0);
-        let Some(newest) = base.tip().filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
+        let Some(newest) = backlog.base.filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
         let mut of_others = line.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
-        let point = of_others.find(|point| point.sequence == newest.sequence && point.root == newest.root);
+        let point = of_others.find(|point| match newest.is_part() {
+            true => point.sequence == line.record.last(),
+            false => point.sequence == newest.sequence && point.root == newest.root,
+        });
         let Some(taken_at) = point.map(|point| point.taken_at) else { return Ok(None) };
         let mut images = instant.frozen.images.clone();
         images.retain(|image| is_disk_of_guest(image.target.as_str()));
@@ -69,11 +71,9 @@ impl Sender {
         if !blocking(move || Ok(are_older_than(&images, taken_at))).await? {
             return Ok(None);
         }
-        let has_differences = compared.beside.iter().any(|(disk, ranges)| disks.contains(disk) && !ranges.is_empty());
-        let roots = match base {
-            Base::Point(_, roots) => roots.iter().filter(|(disk, _)| disks.contains(disk)).cloned().collect(),
-            Base::Fuzzy(..) => Vec::new(),
-        };
+        let differs = backlog.disks.iter().any(|disk| disk.differs && disks.contains(&disk.spec.target));
+        let has_differences = differs || newest.is_part();
+        let roots = backlog.roots().into_iter().filter(|(disk, _)| disks.contains(disk)).collect();
         Ok(Some(Doubt { run: instant.frozen.run, taken_at, has_differences, roots }))
     }
 
@@ -87,6 +87,7 @@ impl Sender {
             return Ok(());
         }
         self.drop_flight(line).await?;
+        self.drop_backlog(line).await?;
         let vm = self.primary.vm.id;
         let message = format!(
             "its disks on {} are older than the point that another host sent at {}, and differ from it",

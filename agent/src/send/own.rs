@@ -2,6 +2,8 @@
 //!
 //! Its sender is an ordinary one. Its instructions are not committed: they follow from the replica and from the VM.
 
+use std::cell::Cell;
+
 use landfall_proto::Refusal;
 use landfall_proto::id::{SenderEpoch, VmId};
 use landfall_proto::model::Primary;
@@ -11,6 +13,7 @@ use landfall_vm::instant::{Mark, Note};
 use landfall_vm::service::{FreezeMethod, VmRole};
 use landfall_vm::standstill::Standstill;
 
+use super::backlog::Backlog;
 use super::record::PointContent;
 use super::senders::Senders;
 use super::{Sender, SenderState, left_out, room};
@@ -83,7 +86,12 @@ impl Sender {
         let (mut store, sender_folder) = (self.replicas.forked(replica).await?, self.sender_folder.clone());
         let newest = blocking(move || {
             let _turn = sender_folder.enter();
-            let check_room = |disk: &_, bytes| room::check_index(&sender_folder.folder, disk, bytes);
+            let reserved = Cell::new(None);
+            let check_room = |disk: &_, bytes| {
+                // The index before it is written by now.
+                reserved.set(None);
+                room::reserve_index(&sender_folder.folder, disk, bytes).map(|room| reserved.set(Some(room)))
+            };
             store.lend_indexes(&sender_folder.indexes()?, &check_room)
         });
         line.record.scans.clear();
@@ -115,6 +123,7 @@ impl Senders {
         let sender_folder = self.sender_folder(vm);
         let forget = move || {
             let _turn = sender_folder.enter();
+            Backlog::remove(&sender_folder)?;
             if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
         };
         if let Err(refusal) = blocking(forget).await {

@@ -1,5 +1,6 @@
-//! The progress of a first copy or of a reversal.
+//! The progress of a round of parts, of a comparison or of a reversal.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landfall_proto::Refusal;
@@ -10,6 +11,7 @@ use landfall_vm::service::Image;
 use tokio::sync::watch;
 
 use super::Sender;
+use super::backlog::{Backlog, DiskBacklog};
 use crate::keep::replicas::files::allocated;
 use crate::node::blocking::blocking;
 
@@ -19,31 +21,38 @@ pub(super) struct Progress {
     clock: Arc<dyn Clock>,
     began: Time,
     total_bytes: u64,
+    /// What was done when it began.
+    earlier_bytes: u64,
 }
 
 impl Progress {
-    /// Nothing of `images` is sent yet.
-    pub(super) async fn begin(sender: &Sender, images: &[Image]) -> Result<Self, Refusal> {
-        let images: Vec<Image> =
-            images.iter().filter(|image| !sender.primary.excluded.contains(&image.target)).cloned().collect();
+    /// That of the round of `backlog`. No more is sent than the images hold.
+    pub(super) async fn of_round(sender: &Sender, backlog: &Backlog) -> Result<Self, Refusal> {
+        let mut images = sender.report()?.images;
+        images.retain(|image| backlog.disks.iter().any(|disk| disk.spec.target == image.target));
         let held = |image: &Image| allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
-        let total_bytes = blocking(move || Ok(images.iter().map(held).sum())).await?;
-        Ok(Self::of(sender, total_bytes))
+        let held: BTreeMap<_, _> =
+            blocking(move || Ok(images.iter().map(|image| (image.target.clone(), held(image))).collect())).await?;
+        let left = |disk: &DiskBacklog| disk.left.bytes().min(held.get(&disk.spec.target).copied().unwrap_or_default());
+        let total_bytes = backlog.sent_bytes + backlog.disks.iter().map(left).sum::<u64>();
+        let mut progress = Self::of(sender, total_bytes.min(held.values().sum()));
+        progress.earlier_bytes = backlog.sent_bytes;
+        Ok(progress)
     }
 
     /// None of `total_bytes` is sent yet.
     pub(super) fn of(sender: &Sender, total_bytes: u64) -> Self {
         let clock = Arc::clone(&sender.node.outside.clock);
-        Self { figures: sender.figures.clone(), began: clock.now(), clock, total_bytes }
+        Self { figures: sender.figures.clone(), began: clock.now(), clock, total_bytes, earlier_bytes: 0 }
     }
 
     /// `bytes` more were sent.
     pub(super) fn sent(&self, bytes: u64) {
         let seconds = self.clock.now().since(self.began).as_secs_f64().max(1.0);
         self.figures.send_modify(|figures| {
-            let done_bytes = figures.reading.0.copy.map_or(0, |copy| copy.done_bytes) + bytes;
-            let (total_bytes, bytes_per_second) =
-                (self.total_bytes.max(done_bytes), (done_bytes as f64 / seconds) as u64);
+            let done_bytes = figures.reading.0.copy.map_or(self.earlier_bytes, |copy| copy.done_bytes) + bytes;
+            let total_bytes = self.total_bytes.max(done_bytes);
+            let bytes_per_second = (done_bytes.saturating_sub(self.earlier_bytes) as f64 / seconds) as u64;
             figures.reading.0.copy = Some(CopyProgress { done_bytes, total_bytes, bytes_per_second });
         });
     }

@@ -1,7 +1,7 @@
 //! Follows changes of a replicated VM's disks, adapters or command. The replica's cluster is notified first, then this
 //! cluster commits the change, and the sender continues with the new description.
 //!
-//! A grown disk grows the replica; an added one is copied beside the change sets; a removed one is not in later points.
+//! A grown disk grows the replica; an added one is copied before the next point; a removed one is not in later points.
 //! Older points keep the disks that they had. A disk that shrank changes nothing: its sender says what to do about it.
 
 use landfall_proto::id::{DiskTarget, VmId};

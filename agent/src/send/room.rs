@@ -4,16 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, Fqdn};
+use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Time;
-use landfall_replica::image::durable::{self, free_bytes, no_room};
-use landfall_replica::image::{ChangeSetReader, Readable, data_bytes, index_bytes};
+use landfall_proto::{Code, Refusal};
+use landfall_replica::image::durable;
+use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::{ChangeSetReader, HashIndex, Readable, data_bytes, index_bytes};
 use parking_lot::Mutex;
 
-/// What spools and indexes leave free. The state of a cluster with thousands of VMs has some 20 MB; the store has it twice,
-/// and writes it anew beside itself now and then.
-pub const ROOM_KEPT: u64 = 128 << 20;
+use crate::decide::send::rounds::part_bytes;
+
+/// An estimate that takes less than this share of the available room need not be exact.
+const PLENTY: u64 = 8;
 
 /// How long a lack of room is assumed to last without a new scan. Each scan may stop the VM, but the changes may have
 /// shrunk meanwhile.
@@ -28,7 +31,7 @@ struct Lack {
     since: Time,
 }
 
-/// The room that the senders of one VM are known to need. Clones share it.
+/// The room that the senders of one VM are known to need for a holder that takes no parts. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Room {
     lack: Arc<Mutex<Option<Lack>>>,
@@ -44,33 +47,76 @@ impl Room {
     pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
         let mut lack = self.lack.lock();
         let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
-        let free = free_bytes(folder)?;
-        if free < needed.saturating_add(ROOM_KEPT) {
-            return Err(no_room(folder, "a change set", free, needed, ROOM_KEPT));
-        }
+        drop(room::reserve(folder, "a change set", needed)?);
         *lack = None;
         Ok(())
     }
 }
 
-/// Refuses if there is no room in `folder` for another index of `content`. Only its data counts, but finding that out
-/// takes time. Blocks.
-pub fn check_index_of(folder: &Path, target: &DiskTarget, content: &dyn Readable) -> Result<(), Refusal> {
+/// Adds to a lack of room that an upgrade of the site `holder` would end it.
+pub(super) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
+    if Code::of(&refusal) != Some(Code::DiskFull) {
+        return refusal;
+    }
+    refusal.remedy(format!(
+        "upgrade every host of {holder} to Landfall 0.5.0, which takes large changes in parts; or free space on this \
+         file system. Sending then continues automatically"
+    ))
+}
+
+/// Reserves the room of one part of a VM whose disks have `vm_bytes`. Blocks.
+pub(super) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
+    room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
+}
+
+/// Reserves the room for another index of `content`. Only its data counts, but finding that out takes time. Blocks.
+pub(super) fn reserve_index_of(
+    folder: &Path,
+    target: &DiskTarget,
+    content: &dyn Readable,
+) -> Result<Reservation, Refusal> {
     let bytes = content.bytes();
-    check_index(folder, target, bytes).or_else(|_| check(folder, target, index_bytes(bytes, data_bytes(content)?)))
+    let is_plenty = index_bytes(bytes, bytes) <= room::available(folder)? / PLENTY;
+    reserve(folder, target, index_bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
 }
 
-/// Refuses if there is no room in `folder` for the hashes of so many `bytes` of the disk `target`.
-pub fn check_index(folder: &Path, target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
-    check(folder, target, index_bytes(bytes, bytes))
-}
-
-fn check(folder: &Path, target: &DiskTarget, needed: u64) -> Result<(), Refusal> {
-    let free = free_bytes(folder)?;
-    if free >= needed.saturating_add(ROOM_KEPT) {
+/// Refuses to begin a copy of `content` if its `index` could not grow to describe it. The caller has `reserved` some room.
+pub(super) fn check_growth_of(
+    folder: &Path,
+    target: &DiskTarget,
+    index: &HashIndex,
+    content: &dyn Readable,
+    reserved: u64,
+) -> Result<(), Refusal> {
+    let present = index.stored_bytes()?;
+    let needed = |data| index_bytes(content.bytes(), data).saturating_sub(present);
+    let balance = room::balance(folder)?;
+    let available = balance.available() + reserved;
+    if needed(content.bytes()) <= available {
         return Ok(());
     }
-    Err(no_room(folder, &format!("the index of disk '{target}'"), free, needed, ROOM_KEPT))
+    match needed(data_bytes(content)?) {
+        needed if needed <= available => Ok(()),
+        needed => Err(durable::no_room(folder, &index_name(target), available + balance.kept, needed, balance.kept)),
+    }
+}
+
+/// Reserves the room for the index of `disk` while that is all zeroes.
+pub(super) fn reserve_empty_index(folder: &Path, disk: &DiskSpec) -> Result<Reservation, Refusal> {
+    reserve(folder, &disk.target, index_bytes(disk.bytes, 0))
+}
+
+/// Reserves the room for the hashes of so many `bytes` of the disk `target`.
+pub(super) fn reserve_index(folder: &Path, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
+    reserve(folder, target, index_bytes(bytes, bytes))
+}
+
+fn reserve(folder: &Path, target: &DiskTarget, needed: u64) -> Result<Reservation, Refusal> {
+    room::reserve(folder, &index_name(target), needed)
+}
+
+fn index_name(target: &DiskTarget) -> String {
+    format!("the index of disk '{target}'")
 }
 
 /// Removes the spools below `senders` that were never completed: they describe no instant. If there is still too little
@@ -92,7 +138,7 @@ pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
         }
     }
     for spool in complete {
-        if free_bytes(senders)? >= ROOM_KEPT {
+        if durable::free_bytes(senders)? >= room::STATE_BYTES {
             break;
         }
         tracing::warn!(spool = %spool.display(), "a waiting change set is dropped, because the disk is full");
@@ -140,7 +186,7 @@ mod tests {
         room.check(folder.path(), at(LACK_LASTS.as_secs())).unwrap();
         room.lacks(1, at(0));
         room.check(folder.path(), at(1)).unwrap();
-        assert!(check_index(folder.path(), &"vda".parse().unwrap(), u64::MAX / 2).is_err());
-        check_index(folder.path(), &"vda".parse().unwrap(), 1 << 20).unwrap();
+        assert!(reserve_index(folder.path(), &"vda".parse().unwrap(), u64::MAX / 2).is_err());
+        drop(reserve_index(folder.path(), &"vda".parse().unwrap(), 1 << 20).unwrap());
     }
 }

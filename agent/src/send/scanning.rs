@@ -1,41 +1,48 @@
 //! Scans the disks of an instant against what the holder has, into a spool. Everything blocks.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::room::{Reservation, reserve};
 use landfall_replica::image::{
-    Baseline, ChangeSetWriter, FileStamp, HashIndex, IndexFolder, LastScan, Ranges, Source, cut_end, may_skip, scan,
-    scan_ranges,
+    Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Source, cut_end_outside, extent, may_skip, scan, scan_part,
 };
-use landfall_vm::instant::View;
-use landfall_vm::service::Image;
+use landfall_vm::instant::Instant;
+use landfall_vm::service::FreezeMethod;
 use tokio::sync::OwnedMutexGuard;
 
-use super::capture::{Base, SenderFolder, discard, image_of, lost_index, nanos};
-use super::record::Record;
-use super::room::{ROOM_KEPT, check_index};
-use super::slices::open_at;
-use super::written::{Written, without};
+use super::backlog::{Backlog, DiskBacklog};
+use super::capture::{SenderFolder, image_of, nanos};
+use super::check::Slice;
+use super::room::{reserve_index, reserve_index_of};
+use super::slices::{changed, open_at};
+use crate::decide::send::rounds::Closing;
 
 pub(super) struct Job {
     pub(super) sender_folder: SenderFolder,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) disks: Vec<DiskSpec>,
-    pub(super) images: Vec<Image>,
-    pub(super) views: Vec<View>,
-    pub(super) written: Written,
-    pub(super) base: Base,
-    pub(super) record: Record,
-    pub(super) run: u64,
-    pub(super) stopped: bool,
+    pub(super) instant: Instant,
+    pub(super) backlog: Arc<Backlog>,
+    pub(super) closing: Closing,
+    /// What this cycle reads to check the tracking.
+    pub(super) check: Option<Slice>,
+    /// Whether a disk that is reported as unchanged keeps its root without being opened.
+    pub(super) skips_unchanged: bool,
     /// Whether [`Found::replaced`] is wanted.
     pub(super) identifies: bool,
+}
+
+/// What a scan comes to.
+pub(super) enum Outcome {
+    Spooled(Box<Scanned>),
+    /// It is too much for the spool. This was written to each disk, as far as that is known.
+    Deferred(Vec<Option<Blocks>>),
 }
 
 pub(super) struct Scanned {
@@ -51,291 +58,171 @@ pub(super) struct Found {
     pub(super) readings: Vec<DiskReading>,
     pub(super) disks: Vec<(DiskSpec, Root)>,
     pub(super) scans: Vec<(DiskTarget, LastScan)>,
+    /// The bytes that differ although the VM service did not report them.
     pub(super) missed: Vec<(DiskTarget, u64)>,
     /// The disks that have next to nothing of what the holder has under their names.
     pub(super) replaced: Vec<DiskTarget>,
 }
 
-/// One disk that is being scanned.
+/// One disk at the instant.
 struct Disk<'a> {
-    /// Its place in the change set.
-    number: u16,
-    spec: &'a DiskSpec,
-    source: &'a Source,
-    stamp: Option<&'a FileStamp>,
+    backlog: &'a DiskBacklog,
+    /// `None` if nothing is to be read.
+    source: Option<Source>,
+    scan: Option<LastScan>,
     /// What the VM service reports as written, if it knows.
-    reported: Option<Vec<Range<u64>>>,
+    reported: Option<Blocks>,
+    /// All that may differ from the index, if that is known.
+    to_read: Option<Blocks>,
 }
 
-/// What the scan of one disk has found.
-struct DiskScan {
-    root: Root,
-    read_bytes: u64,
-    /// The bytes that differ although the VM service did not report them.
-    missed_bytes: u64,
-    is_replaced: bool,
+/// Takes the extents that differ, while they fit.
+struct Spool {
+    writer: ChangeSetWriter,
+    /// Without it, the writer reserves as it grows, and counts what does not fit, so that its refusal has the figure.
+    room: Option<Reservation>,
+    is_full: bool,
 }
 
-/// Takes the extents that differ.
-type Spool<'a> = &'a mut dyn FnMut(&Extent) -> Result<(), Refusal>;
+impl Spool {
+    fn append(&mut self, extent: &Extent) -> Result<(), Refusal> {
+        let bytes = extent::data_length(extent);
+        self.is_full = self.room.as_ref().is_some_and(|room| room.bytes() < bytes);
+        if self.is_full {
+            return Err(Refusal::new(Class::Failed, Code::DiskFull.word(), "the spool is full"));
+        }
+        self.writer.append(extent)?;
+        self.room.iter_mut().for_each(|room| room.written(bytes));
+        Ok(())
+    }
+}
 
 impl Job {
-    pub(super) fn run(self) -> Result<Scanned, Refusal> {
+    pub(super) fn run(self) -> Result<Outcome, Refusal> {
         let turn = self.sender_folder.enter();
-        let spool = self.sender_folder.spool();
-        let mut writer = ChangeSetWriter::create(&spool, None)?.leaving(ROOM_KEPT);
-        match self.scan_disks(&mut writer) {
-            Ok(found) => Ok(Scanned { writer, turn, found }),
-            Err(refusal) => {
-                drop(writer);
-                // An incomplete spool is useless and takes room.
-                discard(&spool).unwrap_or_else(|refusal| tracing::warn!(%refusal, "a spool file could not be removed"));
-                Err(refusal)
+        let mut disks = self.backlog.disks.iter().map(|disk| self.open(disk)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(mut spool) = self.spool_for(&mut disks)? {
+            let mut found = Found::default();
+            let scanned =
+                (0u16..).zip(&disks).try_for_each(|(number, disk)| self.scan(number, disk, &mut spool, &mut found));
+            let Spool { writer, is_full, .. } = spool;
+            let Err(refusal) = scanned else { return Ok(Outcome::Spooled(Box::new(Scanned { writer, turn, found }))) };
+            drop(writer);
+            // An incomplete spool is useless and takes room.
+            let removed = self.sender_folder.give_up(&self.backlog.roots());
+            if is_full { removed? } else { return Err(refusal) }
+        }
+        Ok(Outcome::Deferred(disks.into_iter().map(|disk| disk.to_read).collect()))
+    }
+
+    /// Opens a disk, and finds out what has to be read of it.
+    fn open<'a>(&self, backlog: &'a DiskBacklog) -> Result<Disk<'a>, Refusal> {
+        let Instant { frozen, views, .. } = &self.instant;
+        let spec = &backlog.spec;
+        image_of(&frozen.images, spec)?;
+        if self.skips_unchanged && views.iter().any(|view| view.target == spec.target && view.unchanged) {
+            let nothing = || Some(Blocks::default());
+            return Ok(Disk { backlog, source: None, scan: None, reported: nothing(), to_read: nothing() });
+        }
+        let source = open_at(&frozen.images, views, spec)?;
+        let stamp = source.stamp()?;
+        let stopped = frozen.method == FreezeMethod::Off;
+        let scan =
+            stamp.map(|stamp| LastScan { stamp, run: frozen.run, stopped, began_nanos: nanos(self.clock.as_ref()) });
+        let forgets = planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
+        let is_untouched =
+            forgets || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
+        let reported = changed(&source, views, spec)?;
+        let mut to_read = if is_untouched { Some(Blocks::default()) } else { reported.clone() };
+        if let Some(to_read) = &mut to_read {
+            to_read.join(&backlog.left);
+            if !is_untouched
+                && backlog.unread_from.is_none()
+                && let Some(end) = cut_end_outside(&source, &self.sender_folder.index_of(backlog)?, to_read)?
+            {
+                tracing::info!(disk = %spec.target, from = end.start, "the end of a disk is compared, because it may have shrunk");
+                to_read.insert(end);
             }
         }
+        Ok(Disk { backlog, source: Some(source), scan, reported, to_read })
     }
 
-    fn scan_disks(&self, writer: &mut ChangeSetWriter) -> Result<Found, Refusal> {
-        let indexes = self.sender_folder.indexes()?;
-        let mut found = Found::default();
-        for (number, spec) in (0u16..).zip(&self.disks) {
-            if let Some(root) = self.unchanged_root(spec)? {
-                found.readings.push(DiskReading { target: spec.target.clone(), tracked: true, read_bytes: 0 });
-                found.disks.push((spec.clone(), root));
-                continue;
+    /// Begins the spool, unless `disks` are known to have too much for it. Adds the slice that is checked.
+    fn spool_for(&self, disks: &mut [Disk<'_>]) -> Result<Option<Spool>, Refusal> {
+        let known: u64 = disks.iter().filter_map(|disk| disk.to_read.as_ref()).map(Blocks::bytes).sum();
+        let most = match self.closing {
+            Closing::Never => return Ok(None),
+            Closing::Within(most) if known > most => return Ok(None),
+            Closing::Within(most) => Some(most),
+            Closing::Largest(most) => Some(most),
+            Closing::Only => None,
+        };
+        for disk in disks.iter_mut() {
+            let checked = self.checked(disk);
+            disk.to_read.iter_mut().for_each(|to_read| to_read.extend(checked.map(|slice| slice.range.clone())));
+        }
+        let possible: u64 = disks.iter().map(Disk::read_bytes).sum();
+        // Another VM may have taken the room meanwhile, and a part can do with less.
+        let room = most.map(|most| reserve(&self.sender_folder.folder, "a change set", most.min(possible))).transpose();
+        let room = match room {
+            Err(_) if known > 0 => return Ok(None),
+            room => room?,
+        };
+        let writer = ChangeSetWriter::create(&self.sender_folder.spool(), None)?;
+        let writer = if room.is_some() { writer } else { writer.leaving(0) };
+        Ok(Some(Spool { writer, room, is_full: false }))
+    }
+
+    fn checked(&self, disk: &Disk<'_>) -> Option<&Slice> {
+        self.check.as_ref().filter(|slice| slice.disk == disk.backlog.spec.target)
+    }
+
+    /// The changes of `disk` go into `spool`, and its index is kept under its root.
+    fn scan(&self, number: u16, disk: &Disk<'_>, spool: &mut Spool, found: &mut Found) -> Result<(), Refusal> {
+        let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
+        let target = &spec.target;
+        let mut differing = Blocks::default();
+        if let Some(source) = disk.source.as_ref().filter(|_| disk.read_bytes() > 0) {
+            let folder = &self.sender_folder.folder;
+            let indexes = self.sender_folder.indexes()?;
+            let index = self.sender_folder.index_of(disk.backlog)?;
+            let mut sink = |extent: Extent| {
+                differing.insert(super::extent_range(&extent));
+                spool.append(&extent)
+            };
+            if let Some(to_read) = &disk.to_read {
+                let _room = reserve_index(folder, target, to_read.bytes())
+                    .or_else(|_| reserve_index_of(folder, target, source))?;
+                let mut update = indexes.begin_update(target, &index)?;
+                scan_part(source, number, to_read, &mut update, &mut Budget::new(u64::MAX, u64::MAX), &mut sink)?;
+                tracing::debug!(disk = %target, length = disk.read_bytes(), "read what was written");
+                root = indexes.keep_update(target, update)?;
+            } else {
+                let _room = reserve_index_of(folder, target, source)?;
+                let new = indexes.begin(target, spec.bytes)?;
+                root = scan(source, number, Baseline::Index(&index), new, self.clock.as_ref(), &mut sink)?.root;
+                indexes.keep(target, &root)?;
+                is_replaced |=
+                    self.identifies && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;
             }
-            let source = open_at(&self.images, &self.views, spec)?;
-            let stamp = source.stamp()?;
-            let began_nanos = nanos(self.clock.as_ref());
-            let reported = super::slices::changed(&source, &self.views, spec)?;
-            let tracked = reported.is_some();
-            let disk = Disk { number, spec, source: &source, stamp: stamp.as_ref(), reported };
-            let DiskScan { root, read_bytes, missed_bytes, is_replaced } = self.scan_disk(&indexes, writer, &disk)?;
-            found.missed.extend((missed_bytes > 0).then(|| (spec.target.clone(), missed_bytes)));
-            found.replaced.extend(is_replaced.then(|| spec.target.clone()));
-            found.readings.push(DiskReading { target: spec.target.clone(), tracked, read_bytes });
-            if let Some(stamp) = stamp {
-                let scan = LastScan { stamp, run: self.run, stopped: self.stopped, began_nanos };
-                found.scans.push((spec.target.clone(), scan));
-            }
-            found.disks.push((spec.clone(), root));
         }
-        Ok(found)
-    }
-
-    /// The changes of `disk` go into `writer`, and its index is kept under its root.
-    fn scan_disk(
-        &self,
-        indexes: &IndexFolder,
-        writer: &mut ChangeSetWriter,
-        disk: &Disk<'_>,
-    ) -> Result<DiskScan, Refusal> {
-        let target = &disk.spec.target;
-        let known = self.known_root(target);
-        if let Some(root) = known.filter(|_| self.is_untouched(disk)) {
-            return Ok(DiskScan { root, read_bytes: 0, missed_bytes: 0, is_replaced: false });
+        if let Some((slice, reported)) = self.checked(disk).zip(disk.reported.as_ref()) {
+            let mut expected = reported.clone();
+            expected.extend([0..slice.range.start, slice.range.end..spec.bytes]);
+            let missed = differing.bytes_outside(&expected);
+            found.missed.extend((missed > 0).then(|| (target.clone(), missed)));
         }
-        let baseline = match known {
-            Some(root) if disk.reported.is_some() => indexes.find_to_update(target, &root)?,
-            Some(root) => indexes.find(target, &root)?,
-            None => HashIndex::open(&indexes.fuzzy_path(target))?,
-        };
-        let baseline = baseline.ok_or_else(|| lost_index(target))?;
-        // A record of the writes since the holder's point belongs to the disk of that point.
-        let is_followed = known.is_some() && disk.reported.is_some();
-        let mut changed =
-            (self.identifies && !is_followed && self.base.tip().is_some()).then(|| Ranges::new(disk.spec.bytes));
-        let mut spool = |extent: &Extent| {
-            changed.iter_mut().for_each(|changed| changed.push(super::extent_range(extent)));
-            writer.append(extent)
-        };
-        let scanned = match disk.reported.as_deref().filter(|_| baseline.disk_bytes() == disk.spec.bytes) {
-            Some(reported) => self.follow(indexes, &mut spool, disk, &baseline, reported)?,
-            None => self.read_whole(indexes, &mut spool, disk, &baseline)?,
-        };
-        let keeps_data = changed.map_or(Ok(true), |changed| baseline.keeps_data(&changed.finish()))?;
-        Ok(DiskScan { is_replaced: !keeps_data, ..scanned })
-    }
-
-    /// Whether the file of `disk` shows that it is as its last scan has found it.
-    fn is_untouched(&self, disk: &Disk<'_>) -> bool {
-        let target = &disk.spec.target;
-        let last = match &self.base {
-            Base::Point(..) => self.known_root(target).and_then(|_| self.record.scan(target)),
-            Base::Fuzzy(_, scans) => scans.iter().find(|(scanned, _)| scanned == target).map(|(_, scan)| scan),
-        };
-        last.is_some_and(|last| may_skip(last, disk.stamp, self.run, self.stopped))
-    }
-
-    fn read_whole(
-        &self,
-        indexes: &IndexFolder,
-        spool: Spool<'_>,
-        disk: &Disk<'_>,
-        baseline: &HashIndex,
-    ) -> Result<DiskScan, Refusal> {
-        let Disk { number, spec, source, .. } = *disk;
-        let root = match baseline.root().filter(|_| self.is_untouched(disk)) {
-            Some(root) => root,
-            None => {
-                super::room::check_index_of(&self.sender_folder.folder, &spec.target, source)?;
-                let new = indexes.begin(&spec.target, spec.bytes)?;
-                let mut sink = |extent| spool(&extent);
-                scan(source, number, Baseline::Index(baseline), new, self.clock.as_ref(), &mut sink)?.root
-            }
-        };
-        if self.known_root(&spec.target) != Some(root) {
-            indexes.keep(&spec.target, &root)?;
-        }
-        Ok(DiskScan { root, read_bytes: spec.bytes, missed_bytes: 0, is_replaced: false })
-    }
-
-    /// Reads only what was `reported`, and what a shrink has cleared.
-    fn follow(
-        &self,
-        indexes: &IndexFolder,
-        spool: Spool<'_>,
-        disk: &Disk<'_>,
-        baseline: &HashIndex,
-        reported: &[Range<u64>],
-    ) -> Result<DiskScan, Refusal> {
-        let Disk { number, spec, source, .. } = *disk;
-        let mut ranges = self.written.of(spec, reported.to_vec());
-        if let Some(end) = cut_end(source, baseline, &ranges)? {
-            tracing::info!(disk = %spec.target, from = end.start, "the end of a disk is compared, because it may have shrunk");
-            ranges = self.written.of(spec, [ranges, vec![end]].concat());
-        }
-        let read_bytes = ranges.iter().map(|range| range.end - range.start).sum();
-        check_index(&self.sender_folder.folder, &spec.target, read_bytes)?;
-        let mut update = indexes.begin_update(&spec.target, baseline)?;
-        let checked = self.written.checked(&spec.target).unwrap_or_default();
-        let mut differing = Vec::new();
-        let mut sink = |extent| {
-            let range = super::extent_range(&extent);
-            let range = range.start.max(checked.start)..range.end.min(checked.end);
-            differing.extend((!range.is_empty()).then_some(range));
-            spool(&extent)
-        };
-        let delta = scan_ranges(source, number, &ranges, &mut update, &mut sink)?;
-        tracing::debug!(disk = %spec.target, length = read_bytes, ?delta, "read what was written");
-        let missed_bytes = without(&differing, reported).iter().map(|range| range.end - range.start).sum();
-        let root = indexes.keep_update(&spec.target, update)?;
-        Ok(DiskScan { root, read_bytes, missed_bytes, is_replaced: false })
-    }
-
-    /// The root of a disk that is not to be opened, because nothing was written to it.
-    fn unchanged_root(&self, disk: &DiskSpec) -> Result<Option<Root>, Refusal> {
-        image_of(&self.images, disk)?;
-        let is_unchanged = self.views.iter().any(|view| view.target == disk.target && view.unchanged);
-        Ok(self.known_root(&disk.target).filter(|_| is_unchanged && self.written.skips_unchanged))
-    }
-
-    fn known_root(&self, target: &DiskTarget) -> Option<Root> {
-        match &self.base {
-            Base::Point(_, disks) => disks.iter().find(|(name, _)| name == target).map(|(_, root)| *root),
-            Base::Fuzzy(..) => None,
-        }
+        found.replaced.extend(is_replaced.then(|| target.clone()));
+        let tracked = disk.reported.is_some();
+        found.readings.push(DiskReading { target: target.clone(), tracked, read_bytes: disk.read_bytes() });
+        found.scans.extend(disk.scan.map(|scan| (target.clone(), scan)));
+        found.disks.push((spec.clone(), root));
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::fs::File;
-    use std::os::unix::fs::FileExt;
-    use std::path::Path;
-    use std::time::{Duration, SystemTime};
-
-    use super::*;
-    use landfall_kit::content::{StepClock, random_bytes};
-    use landfall_vm::service::ImageFormat;
-
-    const BYTES: u64 = 200_000;
-
-    /// A disk that nobody has written for long, and a fuzzy index that describes `indexed`.
-    fn job(folder: &Path, indexed: &[u8], stopped: bool) -> (Job, File) {
-        let path = folder.join("disk.raw");
-        std::fs::write(&path, random_bytes(BYTES as usize, 1)).unwrap();
-        let file = File::options().write(true).open(&path).unwrap();
-        // The clock of tests stands at 1970.
-        file.set_modified(SystemTime::UNIX_EPOCH - Duration::from_secs(10)).unwrap();
-        let sender_folder = SenderFolder::new(folder.to_owned());
-        let (indexes, target): (_, DiskTarget) = (sender_folder.indexes().unwrap(), "vda".parse().unwrap());
-        let image = Image { target: target.clone(), path, format: ImageFormat::Raw, bytes: BYTES };
-        let of = folder.join("indexed.raw");
-        std::fs::write(&of, indexed).unwrap();
-        let writer = indexes.begin(&target, BYTES).unwrap();
-        let source = Source::open(&Image { path: of, ..image.clone() }).unwrap();
-        scan(&source, 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap();
-        let stamp = Source::open(&image).unwrap().stamp().unwrap().unwrap();
-        let last = LastScan { stamp, run: 3, stopped: true, began_nanos: 0 };
-        let job = Job {
-            sender_folder,
-            clock: Arc::new(StepClock::default()),
-            disks: vec![DiskSpec { target: target.clone(), bytes: BYTES }],
-            images: vec![image],
-            views: Vec::new(),
-            written: Written::default(),
-            base: Base::Fuzzy(None, vec![(target, last)]),
-            record: Record::default(),
-            run: 3,
-            stopped,
-            identifies: true,
-        };
-        (job, file)
-    }
-
-    fn root(content: &[u8]) -> Root {
-        Root(*blake3::hash(content).as_bytes())
-    }
-
-    #[test]
-    fn a_stopped_vms_disk_is_not_read_again_after_it_was_compared_and_its_index_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        // The index differs from the disk, so the result shows whether the disk was read.
-        let indexed = random_bytes(BYTES as usize, 2);
-        let (job, _) = job(folder.path(), &indexed, true);
-        let (indexes, target) = (job.sender_folder.indexes().unwrap(), job.disks[0].target.clone());
-        let scanned = job.run().unwrap();
-        assert_eq!((scanned.found.disks[0].1, scanned.writer.counts().extents), (root(&indexed), 0));
-        assert!(indexes.find(&target, &root(&indexed)).unwrap().is_some());
-    }
-
-    #[test]
-    fn a_disk_is_replaced_if_it_keeps_next_to_nothing_of_the_data_but_not_by_its_zeroes() {
-        let content = random_bytes(BYTES as usize, 1);
-        let is_replaced = |indexed: &[u8], zeroes: usize| {
-            let folder = tempfile::tempdir().unwrap();
-            let (job, file) = job(folder.path(), &[&vec![0; zeroes], &indexed[zeroes..]].concat(), false);
-            file.write_all_at(&vec![0; zeroes], 0).unwrap();
-            let base =
-                Base::Fuzzy(Some(landfall_proto::message::data::Tip { sequence: 1, root: root(indexed) }), Vec::new());
-            !Job { base, ..job }.run().unwrap().found.replaced.is_empty()
-        };
-        let other = random_bytes(BYTES as usize, 2);
-        assert!(!is_replaced(&content, 0));
-        assert!(!is_replaced(&[&content[..20_000], &other[20_000..]].concat(), 0));
-        assert!(is_replaced(&other, 0));
-        assert!(is_replaced(&other, 100_000));
-    }
-
-    #[test]
-    fn a_disk_that_may_have_been_written_since_it_was_compared_is_read_again() {
-        let content = random_bytes(BYTES as usize, 1);
-        for (stopped, write) in [(false, false), (true, true)] {
-            let folder = tempfile::tempdir().unwrap();
-            let (job, file) = job(folder.path(), &content, stopped);
-            let mut now = content.clone();
-            if write {
-                now[70_000] ^= 1;
-                file.write_all_at(&now[70_000..70_001], 70_000).unwrap();
-            }
-            let scanned = job.run().unwrap();
-            assert_eq!((scanned.found.disks[0].1, scanned.writer.counts().extents), (root(&now), u64::from(write)));
-        }
-        // That it ran in between says enough.
-        let folder = tempfile::tempdir().unwrap();
-        let (job, _file) = job(folder.path(), &random_bytes(BYTES as usize, 2), true);
-        let scanned = Job { run: 4, ..job }.run().unwrap();
-        assert_eq!(scanned.found.disks[0].1, root(&content));
+impl Disk<'_> {
+    fn read_bytes(&self) -> u64 {
+        self.to_read.as_ref().map_or(u64::MAX, Blocks::bytes).min(self.backlog.spec.bytes)
     }
 }

@@ -37,7 +37,7 @@ const STALL: Duration = Duration::from_secs(60);
 /// How long a node may take to accept a session.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Answers that wait to be read: more than one is always the end of the session.
+/// Answers that wait to be read.
 const ANSWERS: usize = 4;
 
 /// Why a session ended.
@@ -104,7 +104,7 @@ pub struct Session {
     /// Given back with the session.
     place: Place,
     answers: mpsc::Receiver<Result<DataAnswer, String>>,
-    /// The newest point there.
+    /// The newest point there, or the last part above it.
     pub newest: Option<Tip>,
     /// What an earlier session left staged there.
     pub staged: Option<Staged>,
@@ -114,6 +114,8 @@ pub struct Session {
     pub points: Vec<Point>,
     /// Whether the holder confirmed that it still is the holder.
     pub confirmed: bool,
+    /// Whether the saved backlog was made to fit this holder.
+    pub(super) is_prepared: bool,
     meter: Meter,
 }
 
@@ -184,7 +186,20 @@ impl Session {
                 }
             }
         });
-        Ok(Self { stream, link, working, place, answers, newest, staged, comparable, points, confirmed, meter })
+        Ok(Self {
+            stream,
+            link,
+            working,
+            place,
+            answers,
+            newest,
+            staged,
+            comparable,
+            points,
+            confirmed,
+            is_prepared: false,
+            meter,
+        })
     }
 
     /// Whether the holder has zeroes wherever it has no hashes, as beyond the old end of a disk that has grown.
@@ -197,14 +212,29 @@ impl Session {
         self.place.wanted().await;
     }
 
-    /// Asks for the hashes of a run of nodes.
-    pub async fn compare(&mut self, disk: &DiskTarget, question: Question) -> Result<Vec<Hash>, Trouble> {
-        let Question { node_bytes, first, count } = question;
-        self.send(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count }).await?;
-        match self.answer().await? {
-            DataAnswer::Hashes(hashes) => Ok(hashes),
-            other => Err(unexpected(other)),
+    /// What both ends speak.
+    pub fn level(&self) -> Level {
+        self.link.level()
+    }
+
+    /// Asks for the hashes of some runs of nodes, in one round trip.
+    pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Trouble> {
+        let mut frames = Vec::new();
+        for Question { node_bytes, first, count } in questions.iter().copied() {
+            frames.extend(encode(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count })?);
         }
+        // In one piece, because an answer that comes between two pieces would count as a refusal.
+        let wait = self.meter.pace.take(self.meter.clock.as_ref(), frames.len());
+        self.meter.tally.count_traffic(0, frames.len() as u64);
+        self.write_piece(frames.into(), wait).await?;
+        let mut answers = Vec::new();
+        for _ in questions {
+            match self.answer().await? {
+                DataAnswer::Hashes(hashes) => answers.push(hashes),
+                other => return Err(unexpected(other)),
+            }
+        }
+        Ok(answers)
     }
 
     /// Sends one extent, either of a begun change set or to fill a replica that has no point yet. A change set yields
@@ -238,8 +268,7 @@ impl Session {
     }
 
     async fn send(&mut self, request: &DataRequest) -> Result<(), Trouble> {
-        let frame = frame::encode(request, Alpn::Data.frame_max()).map_err(|error| Trouble::Lost(error.to_string()))?;
-        self.write(frame.into(), 0, None).await
+        self.write(encode(request)?.into(), 0, None).await
     }
 
     /// Writes one frame, in pieces if a limit applies.
@@ -282,6 +311,10 @@ impl Session {
             None => Err(Trouble::Lost("the other side does not answer".to_owned())),
         }
     }
+}
+
+fn encode(request: &DataRequest) -> Result<Vec<u8>, Trouble> {
+    frame::encode(request, Alpn::Data.frame_max()).map_err(|error| Trouble::Lost(error.to_string()))
 }
 
 /// Does `work`, unless the holder reports no progress for [`STALL`] meanwhile.

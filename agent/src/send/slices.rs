@@ -5,7 +5,6 @@
 //! own instant, with a pause after it. If reads are slow, the guest's writes wait for the same disk: then reading takes half of the time.
 //! The mark that was set beforehand finds what is written meanwhile.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,13 +19,14 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::decide::send::sharing::Sharing;
 use crate::node::Node;
 use crate::send::busy::BusyWait;
 use crate::send::capture::image_of;
 use crate::send::direct::{Direct, Pass};
-use landfall_replica::image::{Export, FileStamp, Image, Readable, Source, Stretch};
+use landfall_replica::image::{Blocks, Export, FileStamp, Image, Readable, Source, Stretch};
 use landfall_vm::instant::View;
-use landfall_vm::service::{VmReport, VmService};
+use landfall_vm::service::{FreezeMethod, VmReport, VmService};
 use landfall_vm::standstill::Standstill;
 
 /// For how long a slice is read. It is held for two seconds more, so that a read that has begun can end.
@@ -47,10 +47,10 @@ pub(super) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Resu
 }
 
 /// What was written to `disk` since the mark of the instant at which `source` was opened, if that is known.
-pub(super) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Vec<Range<u64>>>, Refusal> {
+pub(super) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
     match views.iter().any(|view| view.target == disk.target && view.unchanged) {
-        true => Ok(Some(Vec::new())),
-        false => source.changed(),
+        true => Ok(Some(Blocks::default())),
+        false => source.changed_blocks(),
     }
 }
 
@@ -77,6 +77,8 @@ pub(super) struct Instants {
     pub busy: BusyWait,
     /// Whether the guest gets its disk for as long as each slow read has taken.
     pub shares: bool,
+    /// The jobs that this reading has had so far.
+    pub sharing: Arc<Mutex<Sharing>>,
 }
 
 impl Origin {
@@ -89,12 +91,30 @@ impl Origin {
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
         let (runtime, states) = (Handle::current(), node.consensus.watch_state());
         let (vm, disk) = (report.vm.id, disk.clone());
-        Ok(Self::Instants(Instants { service, clock, runtime, states, vm, disk, busy, shares: true }))
+        Ok(Self::Instants(Instants {
+            service,
+            clock,
+            runtime,
+            states,
+            vm,
+            disk,
+            busy,
+            shares: true,
+            sharing: Arc::default(),
+        }))
     }
 
     /// The same, unless `pass` reads `disk` directly.
     pub fn or_direct(self, pass: &Pass, disk: &DiskSpec) -> Self {
         pass.reader(&disk.target).filter(|direct| direct.bytes() == disk.bytes).map_or(self, Self::Direct)
+    }
+
+    /// The same as one step of a longer reading.
+    pub fn within(self, sharing: &Arc<Mutex<Sharing>>) -> Self {
+        match self {
+            Self::Instants(instants) => Self::Instants(Instants { sharing: Arc::clone(sharing), ..instants }),
+            other @ (Self::Image(_) | Self::Direct(_)) => other,
+        }
     }
 
     /// The same without pauses for the guest.
@@ -181,6 +201,8 @@ struct Slice {
     source: Source,
     standstill: Standstill,
     until: Time,
+    /// When its job was asked for; `None` if the VM is off, so that nobody gains by a pause.
+    asked: Option<Time>,
 }
 
 impl Slices {
@@ -210,12 +232,12 @@ impl Slices {
             match work(&slice.source) {
                 Ok(done) => {
                     let took = self.instants.clock.now().since(began);
-                    if self.instants.shares && took >= SLOW_READ {
+                    if self.instants.shares && took >= SLOW_READ && !self.instants.sharing.lock().is_halved(began) {
                         self.pause(took);
                     }
                     return Ok(done);
                 }
-                // The VM service ends an instant that was held for too long, as while the line is slow.
+                // The VM service ends an instant that was held for too long, as on storage that stalls.
                 Err(refusal) => {
                     self.end(&mut now);
                     tries += 1;
@@ -230,15 +252,20 @@ impl Slices {
 
     fn begin(&self) -> Result<Slice, Refusal> {
         let Instants { service, clock, states, vm, disk, busy, .. } = &self.instants;
+        let pause = self.instants.sharing.lock().pause(clock.now());
+        self.pause(pause);
+        let asked = Mutex::new(clock.now());
         let (standstill, instant) = self.wait(busy.until_free(|| async {
             // This thread outlives its sender, and an operator pauses a VM to free it for another program.
             if states.borrow().primaries.get(vm).is_some_and(|primary| primary.paused.is_some()) {
                 return Err(Refusal::new(Class::Refused, "paused", "the replication is paused"));
             }
+            *asked.lock() = clock.now();
             Standstill::slice(service, *vm).await
         }))?;
+        let asked = Some(asked.into_inner()).filter(|_| instant.frozen.method != FreezeMethod::Off);
         match open_at(&instant.frozen.images, &instant.views, disk) {
-            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR) }),
+            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR), asked }),
             Err(refusal) => {
                 drop(self.wait(standstill.end()));
                 Err(refusal)
@@ -248,10 +275,13 @@ impl Slices {
 
     /// Ends the present slice. It need not have held: data from several slices is no single instant anyway.
     fn end(&self, now: &mut Option<Slice>) {
-        let Some(Slice { source, standstill, .. }) = now.take() else { return };
+        let Some(Slice { source, standstill, asked, .. }) = now.take() else { return };
         drop(source);
         if let Err(refusal) = self.wait(standstill.end()) {
             tracing::debug!(vm = %self.instants.vm, %refusal, "reading a slice of the disks has ended early");
+        }
+        if let Some(asked) = asked {
+            self.instants.sharing.lock().closed(asked, self.instants.clock.now());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! VMs as text, in full. `vm_brief` has the short form for a terminal.
 
 use super::vm_brief::{self, health, other_fault};
-use crate::amount::{bytes, progress, seconds};
+use crate::amount::{bytes, seconds};
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
 use landfall_api::shapes::disabled::VmDisabled;
@@ -153,7 +153,7 @@ fn facts(vm: &VmStatus) -> Facts {
         .fact("state", word(&vm.state))
         .fact("health", health(vm));
     reasons(facts, vm)
-        .each("progress", vm.copy.map(|copy| progress("first copy", copy)))
+        .each("progress", vm_brief::copy(vm))
         .fact("connection point", or_dash(vm.connection_point.as_ref()))
         .fact("primary host", or_dash(vm.primary_host.as_ref()))
         .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))

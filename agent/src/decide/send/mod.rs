@@ -8,6 +8,8 @@ pub mod flight;
 pub mod pacing;
 pub mod patience;
 pub mod resync;
+pub mod rounds;
 pub mod sender;
+pub mod sharing;
 pub mod window;
 pub mod yielding;

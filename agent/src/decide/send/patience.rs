@@ -23,8 +23,7 @@ impl Patience {
 
     /// The cause of a reading that has failed after `took`: if its `hold` had ended, the failure only follows from that.
     pub fn explain(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
-        // The service's clock began a moment before ours.
-        if took < hold - hold / 10 {
+        if !has_expired(hold, took) {
             return failure;
         }
         self.0 = (hold * 2).min(HOLD_MOST);
@@ -34,6 +33,11 @@ impl Patience {
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }
+}
+
+/// Whether a `hold` has ended by the time that a reading `took`. The service's clock began a moment before ours.
+pub fn has_expired(hold: Duration, took: Duration) -> bool {
+    took >= hold - hold / 10
 }
 
 /// A fault that has kept a VM without a point for some intervals. It must not say any more that no action is needed.

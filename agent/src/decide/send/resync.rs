@@ -18,6 +18,8 @@ pub enum Indexes {
     Whole,
     /// A disk is new, or has another size.
     Reshaped,
+    /// They describe parts that the holder does not have.
+    Ahead,
     /// One is missing or cannot be read.
     Lost,
 }
@@ -39,6 +41,8 @@ pub enum Because {
     Reshaped,
     /// What was sent last went to a node that does not receive the VM any more, and this one does not have it.
     NewHome,
+    /// The parts there are not those that this node has sent.
+    OtherParts,
     /// The sender's index is gone.
     IndexLost,
     /// The replica's newest point is not the one that was acknowledged.
@@ -56,6 +60,7 @@ impl Because {
             Self::Doubted => "doubted",
             Self::Reshaped => "reshaped",
             Self::NewHome => "new_home",
+            Self::OtherParts => "other_parts",
             Self::IndexLost => "index_lost",
             Self::Diverged => "diverged",
         }
@@ -71,6 +76,7 @@ impl Because {
             Self::Doubted => "the replica's newest content was damaged, or changed by another program",
             Self::Reshaped => "a disk was added or has a new size",
             Self::NewHome => "the host that now receives the replica lacks the last change set",
+            Self::OtherParts => "a large transfer was given up there, or has lost its record here",
             Self::IndexLost => "the sender's index of the replica is lost or damaged",
             Self::Diverged => "the replica's newest recovery point is not the one that was acknowledged",
         }
@@ -101,7 +107,9 @@ pub fn because(
     };
     Some(match acknowledged {
         _ if asked => Because::Asked,
+        _ if newest.is_part() && indexes == Indexes::Reshaped => Because::Reshaped,
         None => Because::NewSender,
+        Some(own) if newest.is_part() || (own == newest && indexes == Indexes::Ahead) => Because::OtherParts,
         Some(own) if own == newest && indexes == Indexes::Reshaped => Because::Reshaped,
         Some(own) if own.sequence < newest.sequence => Because::SentElsewhere,
         Some(_) if new_home => Because::NewHome,

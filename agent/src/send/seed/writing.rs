@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
-use landfall_proto::message::data::{Content, Extent, Tip};
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
 use landfall_proto::seam::Clock;
@@ -22,7 +22,9 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::exports::Export;
+use crate::send::backlog::Backlog;
 use crate::send::busy::BusyWait;
+use crate::send::folder::SenderFolder;
 use crate::send::record::Record;
 use crate::send::slices::{Origin, open_at};
 use crate::send::written::{end_marked, refuse_torn, set_mark};
@@ -62,13 +64,12 @@ pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Ex
         origins.push(Origin::of(node, &report, disk, BusyWait::default()).await?);
     }
     let sender = node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string());
-    let record = blocking(move || Ok(Record::load(&sender, UnixMillis::default()).0)).await?;
-    let newest = record.acknowledged.map(|newest| newest.tip);
-    let since = set_mark(node, vm, &disks, newest).await?.since;
+    let keep = blocking(move || Ok(mark_of_sender(sender))).await?;
+    let since = set_mark(node, vm, keep).await?;
     let writing = Arc::new(Writing { folder, disks, origins, export, clock: Arc::clone(&node.outside.clock) });
     on_disk(&writing, Writing::begin).await?;
     let closed = async {
-        let (standstill, instant) = last_instant(node, vm, &writing, since, newest).await?;
+        let (standstill, instant) = last_instant(node, vm, &writing, since, keep).await?;
         let taken_at = node.outside.clock.wall();
         let method = instant.frozen.method;
         let scanned = on_disk(&writing, move |writing| writing.bring_up(&instant)).await;
@@ -81,6 +82,13 @@ pub(super) async fn write(node: &Node, vm: VmId, folder: PathBuf, export: Arc<Ex
     on_disk(&writing, |writing| closed.and_then(|seed| writing.finish(seed)).inspect_err(|_| writing.clear())).await
 }
 
+/// The mark from which the sender whose files are in `folder` goes on. Blocks.
+fn mark_of_sender(folder: PathBuf) -> Option<Mark> {
+    let record = Record::read(&folder)?;
+    let backlog = Backlog::load(&SenderFolder::new(folder), record.relationship);
+    backlog.and_then(|backlog| backlog.since).or(record.acknowledged.map(|newest| Mark(newest.tip.root)))
+}
+
 async fn on_disk<T: Send + 'static>(
     writing: &Arc<Writing>,
     work: impl FnOnce(&Writing) -> Result<T, Refusal> + Send + 'static,
@@ -89,13 +97,13 @@ async fn on_disk<T: Send + 'static>(
     blocking(move || work(&writing)).await
 }
 
-/// Copies what was written `since` a mark, in rounds for as long as they shrink. The mark of the `newest` point stays.
+/// Copies what was written `since` a mark, in rounds for as long as they shrink. The mark `keep` stays.
 async fn last_instant(
     node: &Node,
     vm: VmId,
     writing: &Arc<Writing>,
     mut since: Option<Mark>,
-    newest: Option<Tip>,
+    keep: Option<Mark>,
 ) -> Result<(Standstill, Instant), Refusal> {
     let service = node.vms.service()?;
     let mut before = u64::MAX;
@@ -113,7 +121,7 @@ async fn last_instant(
         }
         tracing::info!(%vm, bytes, "the seed catches up with what the VM has written");
         before = bytes;
-        since = Some(end_marked(node, standstill, newest).await?);
+        since = Some(end_marked(node, standstill, keep).await?);
         on_disk(writing, move |writing| writing.catch_up(&changes).inspect_err(|_| writing.clear())).await?;
     }
 }

@@ -27,6 +27,7 @@ use crate::node::vm_side::TEST_VM;
 use crate::vms::parts::Parts;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
+use landfall_api::shapes::words::Activity;
 use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
@@ -152,7 +153,7 @@ pub(crate) async fn primary_status(
             missed_cycles: sender.missed_cycles,
             failures: sender.reading.0.failures,
             frozen_micros: sender.reading.0.frozen_micros,
-            pending_bytes: sender.in_flight.map_or(0, |flight| flight.bytes),
+            pending_bytes: pending_bytes(sender),
         }),
         ..blank(state, &primary.vm, VmRole::Primary, view(state, &vm, &reports, verdict))
     };
@@ -253,7 +254,7 @@ async fn described(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> 
             sent_point: sender.as_ref().and_then(sent_point),
             durable_point: sender.as_ref().and_then(|sender| sender.acknowledged.as_ref()).map(Into::into),
             verified_point: sender.as_ref().and_then(|sender| verified(sender.acknowledged.as_slice())),
-            pending_bytes: sender.as_ref().map(|sender| sender.in_flight.map_or(0, |flight| flight.bytes)),
+            pending_bytes: sender.as_ref().map(pending_bytes),
             clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
             route: sender.as_ref().and_then(|sender| sender.route.0),
             // A sender that has just begun is in no window yet.
@@ -370,4 +371,11 @@ fn detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
         silent_nodes: Vec::new(),
         notes: naming::note(&vm.launch).into_iter().collect(),
     }
+}
+
+/// What waits for the line: the change set in flight, or the rest of a round of parts.
+fn pending_bytes(sender: &SenderFigures) -> u64 {
+    let round = sender.reading.0.copy.filter(|_| Activity::of(&sender.activity) != Some(Activity::Comparing));
+    let rest = round.map_or(0, |round| round.total_bytes.saturating_sub(round.done_bytes));
+    sender.in_flight.map_or(rest, |flight| flight.bytes)
 }

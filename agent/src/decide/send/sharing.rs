@@ -1,0 +1,59 @@
+//! How a long reading shares its VM with other programs. libvirt refuses them much while a job is open.
+
+use std::time::Duration;
+
+use landfall_proto::seam::Time;
+
+/// For so long a reading may have the VM nearly to itself: most are over by then.
+const HEAD_START: Duration = Duration::from_secs(60);
+
+/// The jobs of one reading.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sharing {
+    first: Option<Time>,
+    free_until: Time,
+}
+
+impl Sharing {
+    /// Whether the VM is left alone for half of the time by `now`.
+    pub fn is_halved(&self, now: Time) -> bool {
+        self.first.is_some_and(|first| now.since(first) > HEAD_START)
+    }
+
+    /// Records a job that was open from `began` until `now`.
+    pub fn closed(&mut self, began: Time, now: Time) {
+        self.first.get_or_insert(began);
+        if self.is_halved(now) {
+            self.free_until = now.after(now.since(began));
+        }
+    }
+
+    /// How long the next job has to wait. The time in which a part was sent counts.
+    pub fn pause(&self, now: Time) -> Duration {
+        self.free_until.since(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long 100 jobs of 8 s take, if sending takes `sending` seconds after each.
+    fn seconds(sending: u64) -> u64 {
+        let mut sharing = Sharing::default();
+        let mut now = Time::default();
+        for _ in 0..100 {
+            let began = now.after(sharing.pause(now));
+            now = began.after(Duration::from_secs(8));
+            sharing.closed(began, now);
+            now = now.after(Duration::from_secs(sending));
+        }
+        now.0.as_secs()
+    }
+
+    #[test]
+    fn after_a_minute_the_vm_is_free_half_of_the_time_and_a_slow_line_never_waits_for_that() {
+        assert_eq!(seconds(0), 64 + 92 * 16);
+        assert_eq!(seconds(170), 100 * 178);
+    }
+}

@@ -1,0 +1,183 @@
+//! Works a backlog off. Its blocks go in parts; then an instant either closes it, or names the blocks of the next round.
+//!
+//! A part is read into the spool at the disk's speed, and sent once the VM is released. So no job waits for the line.
+
+use std::sync::Arc;
+
+use landfall_api::shapes::words::Activity;
+use landfall_proto::Refusal;
+use landfall_proto::message::control::Consistency;
+use landfall_proto::message::data::{ChangeSet, Extent, Tip};
+use landfall_proto::message::part::{self, PARTS_SINCE};
+use landfall_proto::seam::Clock;
+use landfall_replica::image::room::available;
+use landfall_replica::image::tree::content_root_of;
+use landfall_replica::image::{Budget, ChangeSetWriter, extent, scan_part};
+
+use super::backlog::{Backlog, Portion};
+use super::capture::discard;
+use super::direct::Pass;
+use super::folder::SenderFolder;
+use super::progress::Progress;
+use super::session::{Session, Trouble};
+use super::sources::DiskSource;
+use super::{Sender, SenderState, room};
+use crate::decide::send::rounds::{CYCLE_MOST, Closing};
+
+impl Sender {
+    /// Spools the next part, or the change set of a point.
+    pub(super) async fn take_flight(&self, line: &mut SenderState, session: &mut Session) -> Result<(), Trouble> {
+        // An older holder takes the pieces of a first copy, too.
+        let has_rounds = self.takes_parts(session) || !session.lists_points();
+        if !has_rounds {
+            let now = self.node.outside.clock.now();
+            let checked = self.in_folder(move |folder| folder.room.check(&folder.folder, now)).await;
+            checked.map_err(|refusal| room::with_upgrade(refusal, &self.primary.to))?;
+        }
+        self.refuse_known_older_disks(line)?;
+        if !session.lists_points() && line.first_copy.is_none() {
+            // First copies queue, so that they take no bandwidth from those that are nearer to their first point.
+            self.activity(Activity::Queued);
+            line.first_copy = self.copies.enter().await;
+        }
+        let mut backlog = self.prepare(line, session).await?;
+        // If the mark is lost, reading on would be in vain.
+        let is_resumed = line.marked.is_none() && backlog.unread_bytes() > 0;
+        if backlog.needs_mark || (is_resumed && self.node.vms.abilities().await?.reads_by_instants) {
+            backlog = self.renew_mark(line, backlog).await?;
+        }
+        while line.flight.is_none() {
+            backlog = Box::pin(self.survey(line, session, backlog)).await?;
+            if has_rounds && backlog.in_round && backlog.left_bytes() > 0 {
+                self.activity(if session.lists_points() { Activity::Capturing } else { Activity::Copying });
+                backlog = Box::pin(self.take_part(line, backlog)).await?;
+                continue;
+            }
+            self.activity(Activity::Capturing);
+            line.progress = None;
+            line.rounds.end(self.node.outside.clock.now());
+            backlog.in_round = false;
+            backlog.sent_bytes = 0;
+            let available = self.available().await?;
+            let closing = if has_rounds { line.rounds.closing(available) } else { Closing::Only };
+            backlog = Box::pin(self.take_instant(line, backlog, closing, available)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn available(&self) -> Result<u64, Refusal> {
+        self.in_folder(|folder| available(&folder.folder)).await
+    }
+
+    /// Whether the holder of `session` takes parts, and its copies do.
+    pub(super) fn takes_parts(&self, session: &Session) -> bool {
+        let state = self.node.state();
+        let of_peer = state.peers.get(&self.primary.to).map(|peer| peer.list.level.0).unwrap_or_default();
+        let of_site = if self.is_own() { state.level } else { of_peer };
+        of_site.min(session.level()) >= PARTS_SINCE || session.newest.is_some_and(|top| top.is_part())
+    }
+
+    /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.
+    async fn take_part(&self, line: &mut SenderState, mut backlog: Backlog) -> Result<Backlog, Refusal> {
+        if line.progress.is_none() {
+            line.progress = Some(Progress::of_round(self, &backlog).await?);
+        }
+        let pass = Pass::begin(self, &self.offered(line).await?, false);
+        let mut sources = Vec::new();
+        for disk in &backlog.disks {
+            sources.push(self.disk_source(line, &pass, &disk.spec).await?);
+        }
+        let clock = Arc::clone(&self.node.outside.clock);
+        let began = clock.now();
+        let number = part::next_number(line.next_point(backlog.base), backlog.base);
+        let spooled = self.in_folder(move |folder| {
+            let reader = PartReader { folder, sources, clock, number };
+            let part = reader.spool(&mut backlog).inspect_err(|_| drop(discard(&folder.spool())))?;
+            Ok((backlog, part))
+        });
+        let (backlog, part) = spooled.await?;
+        (line.flight, line.portion) = part.unzip();
+        line.rounds.count(line.portion.as_ref().map_or(0, |portion| portion.bytes), began);
+        Ok(backlog)
+    }
+
+    /// Records that the holder has the part in flight, and that its content is `top` now.
+    pub(super) async fn part_landed(&self, line: &mut SenderState, top: Option<Tip>) -> Result<(), Refusal> {
+        let Some(part) = line.flight.take() else { return Ok(()) };
+        let portion = line.portion.take().unwrap_or_default();
+        let relationship = self.primary.created_at;
+        self.in_folder(move |folder| {
+            let is_its =
+                |saved: &Backlog| saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec));
+            // First, so that the index can grow into its room. After a crash here, the index is aligned.
+            discard(&folder.spool())?;
+            let Some(mut backlog) = Backlog::load(folder, relationship).filter(is_its) else { return Ok(()) };
+            backlog.advance(&part, &portion);
+            backlog.base = top;
+
+            backlog.save(folder)
+        })
+        .await?;
+        let fault = line.rounds.fault(self.primary.vm.id, self.available().await?);
+        self.figures.send_modify(|figures| figures.fault = fault);
+        Ok(())
+    }
+}
+
+/// Reads one part. Everything blocks.
+struct PartReader<'a> {
+    folder: &'a SenderFolder,
+    sources: Vec<DiskSource>,
+    clock: Arc<dyn Clock>,
+    number: u64,
+}
+
+impl PartReader<'_> {
+    fn spool(&self, backlog: &mut Backlog) -> Result<Option<(ChangeSet, Portion)>, Refusal> {
+        let vm_bytes = backlog.disks.iter().map(|disk| disk.spec.bytes).sum();
+        let mut room = room::reserve_part(&self.folder.folder, vm_bytes)?;
+        let mut budget = Budget::new(room.bytes(), CYCLE_MOST);
+        let indexes = self.folder.indexes()?;
+        let mut writer = ChangeSetWriter::create(&self.folder.spool(), None)?;
+        let mut portion = Portion { ends: vec![0; backlog.disks.len()], ..Portion::default() };
+        let mut disks: Vec<_> = backlog.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
+        for (place, source) in self.sources.iter().enumerate() {
+            if backlog.disks[place].left.is_empty() || budget.is_spent() {
+                continue;
+            }
+            let content = source.origin.open()?;
+            let disk = &mut backlog.disks[place];
+            let index = self.folder.index_of(disk)?;
+            if disk.is_all_left() {
+                room::check_growth_of(&self.folder.folder, &disk.spec.target, &index, &content, room.bytes())?;
+                disk.scan = source.last_scan(&content, self.clock.as_ref())?;
+            }
+
+            let mut update = indexes.begin_update(&disk.spec.target, &index)?;
+            let mut spool = |extent: Extent| {
+                portion.bytes += extent::data_length(&extent);
+                writer.append(&extent).map(|()| room.written(extent::data_length(&extent)))
+            };
+            let end = scan_part(&content, place as u16, &disk.left, &mut update, &mut budget, &mut spool)?;
+            content.close();
+            portion.ends[place] = end;
+            disks[place].1 = indexes.keep_update(&disk.spec.target, update)?;
+        }
+        portion.scans = backlog.disks.iter().map(|disk| disk.scan).collect();
+        let part = ChangeSet {
+            base: backlog.base,
+            tip: Tip { sequence: self.number, root: content_root_of(&disks) },
+            disks,
+            taken_at: self.clock.wall(),
+            consistency: Consistency::Crash,
+            stays: false,
+            resume_at: 0,
+        };
+        if writer.counts().extents > 0 {
+            return writer.seal(Some(&part)).map(|()| Some((part, portion)));
+        }
+        discard(&self.folder.spool())?;
+        backlog.advance(&part, &portion);
+        backlog.save(self.folder).map(|()| None)
+    }
+}

@@ -1,0 +1,113 @@
+//! What a sender knows from one try to the next, and what it finds of that after a restart.
+
+use std::sync::Arc;
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{Epoch, Root, UnixMillis};
+use landfall_proto::message::broker::Location;
+use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::seam::Time;
+use landfall_replica::image::inspect;
+use landfall_vm::service::Frozen;
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::backlog::{Backlog, Portion};
+use super::capture::{SenderFolder, discard};
+use super::direct::Offered;
+use super::identity::Announcement;
+use super::outdated::Outdated;
+use super::progress::Progress;
+use super::record::Record;
+use super::session::{Session, Trouble};
+use crate::decide::send::application::History;
+use crate::decide::send::patience::Patience;
+use crate::decide::send::rounds::Rounds;
+use crate::decide::send::sharing::Sharing;
+
+#[derive(Default)]
+pub(super) struct SenderState {
+    pub at: Option<Location>,
+    /// The assignment of the newest notice that was followed.
+    pub heard: Option<Epoch>,
+    pub record: Record,
+    pub flight: Option<ChangeSet>,
+    pub session: Option<Session>,
+    /// Whether the holder could not confirm its role when it took the last change set.
+    pub doubt: bool,
+    /// The assignment whose node could not be reached at the last try.
+    pub silent: Option<Epoch>,
+    /// When the other side's clock was last asked for.
+    pub clock_asked: Option<Time>,
+    /// Whether the other nodes were asked for their indexes.
+    pub borrowed: bool,
+    /// Whether the last try ended without a session.
+    pub unadmitted: bool,
+    /// The content of the last instant, if the VM service knew what was written before it.
+    pub tracked: Option<Root>,
+    /// Whether the guest is frozen for this cycle on request.
+    pub is_freeze_asked: bool,
+    pub outdated: Option<Outdated>,
+    pub announcement: Option<Announcement>,
+    pub application: History,
+    pub patience: Patience,
+    /// What the part in flight takes off the backlog.
+    pub portion: Option<Portion>,
+    pub rounds: Rounds,
+    /// The progress of the round under way.
+    pub progress: Option<Progress>,
+    /// Its place among the first copies of this host.
+    pub first_copy: Option<OwnedSemaphorePermit>,
+    /// The VM as it was when this sender set the mark of its backlog.
+    pub marked: Option<Frozen>,
+    pub offered: Option<Offered>,
+    pub sharing: Arc<Mutex<Sharing>>,
+}
+
+impl SenderState {
+    /// The number of the next point, if the holder's content is `top`.
+    pub fn next_point(&self, top: Option<Tip>) -> u64 {
+        let there = top.map_or(1, |top| top.point_number().saturating_add(u64::from(!top.is_part())));
+        there.max(self.record.last().saturating_add(1))
+    }
+
+    /// Gives up what a try has held that ended in `trouble`.
+    pub fn failed(&mut self, trouble: &Trouble) {
+        self.session = None;
+        self.first_copy = None;
+        if matches!(trouble, Trouble::Here(_)) {
+            self.end_reading();
+        }
+    }
+
+    /// Forgets how the disks were read, so that the next try asks the VM anew.
+    pub fn end_reading(&mut self) {
+        self.marked = None;
+        self.offered = None;
+    }
+}
+
+/// The record and the sealed change set of the relationship that began at `relationship`. A torn change set describes
+/// no instant, and one of an earlier relationship does not match the other side's content. Blocks.
+pub(super) fn load(
+    sender_folder: &SenderFolder,
+    relationship: UnixMillis,
+) -> Result<(Record, Option<ChangeSet>), Refusal> {
+    let (folder, spool) = (&sender_folder.folder, sender_folder.spool());
+    let _turn = sender_folder.enter();
+    std::fs::create_dir_all(folder)
+        .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
+    let (record, is_new) = Record::load(folder, relationship);
+    if is_new {
+        discard(&spool)?;
+        Backlog::remove(sender_folder)?;
+        record.save(folder)?;
+        return Ok((record, None));
+    }
+    let sealed = spool.exists().then(|| inspect(&spool)).transpose();
+    let sealed = sealed.unwrap_or_else(|refusal| {
+        tracing::warn!(%refusal, "a waiting change set cannot be read: a new one is taken");
+        None
+    });
+    Ok((record, sealed.filter(|found| found.complete).and_then(|found| found.change_set)))
+}
