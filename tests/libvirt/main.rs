@@ -36,6 +36,7 @@ mod operators;
 mod oracle;
 mod outage;
 mod pacemaker;
+mod proportions;
 mod raw_disks;
 mod real_service;
 mod replicas;

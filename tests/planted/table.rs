@@ -34,6 +34,8 @@ const fn seeded(seeds: &'static str, found: Found) -> Found {
     Found { seeds: Some(seeds), ..found }
 }
 
+const TIGHT_HISTORY: &str = "sites::proportions::no_write_is_lost_with_tight_room_and_slow_lines";
+
 /// All of them, in the order of [`Bug::ALL`].
 pub fn table() -> Vec<Found> {
     [of_reading_and_outages(), of_the_cluster(), of_what_is_kept(), of_who_asks(), of_whole_sites()].concat()
@@ -161,6 +163,9 @@ fn of_whole_sites() -> Vec<Found> {
         by_history("35..36", MovedVmStaysOff, "R9", "although no person has stopped it"),
         seeded("1", line(OffAssumed, "R18", Simulation, "sites::stories::hosts::a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running", "right: Some(3)")),
         by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
+        seeded("0..1", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("0..1", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("0..1", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
     ]
 }
 

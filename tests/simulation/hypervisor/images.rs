@@ -1,9 +1,11 @@
 //! The disks of simulated guests: tiny real images, raw or qcow2. A guest fills its disk block by block, and each block
-//! has the number of its write. The second half never changes and has the disk's serial number, as a file system has its UUID.
+//! has the number of its write. A block in the middle never changes and has the disk's serial number, as a file system has its
+//! UUID. The rest repeats that number, unless the guests are busy: then it is noise, which is replaced after every few writes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt;
@@ -17,6 +19,20 @@ use landfall_replica::image::{Image, ImageFormat, Readable, Source, qcow2};
 pub const DISK_BYTES: u64 = 128 << 10;
 const BLOCK: usize = 128;
 const SERIAL_AT: usize = DISK_BYTES as usize / 2;
+const NOISE_AT: usize = SERIAL_AT + (8 << 10);
+
+/// After how many writes the guests of this process replace their noise, if they are busy. Set before the first disk is made.
+pub static NOISE_EVERY: OnceLock<usize> = OnceLock::new();
+
+/// The second half of the disk `serial` after so many `writes`.
+fn second_half(serial: [u8; 8], writes: usize) -> Vec<u8> {
+    let mut half = serial.repeat(SERIAL_AT / 8);
+    if let Some(every) = NOISE_EVERY.get() {
+        let mut noise = blake3::Hasher::new().update(&serial).update(&(writes / every).to_le_bytes()).finalize_xof();
+        noise.fill(&mut half[NOISE_AT - SERIAL_AT..]);
+    }
+    half
+}
 /// The number of a write that belongs to no VM's history: that of a test, or of a torn read.
 pub const FOREIGN: usize = u32::MAX as usize;
 
@@ -27,7 +43,7 @@ pub fn image(target: &str, path: PathBuf) -> Image {
 
 /// Makes a raw image without writes.
 pub fn create(path: &Path, serial: u64, now: Duration) {
-    let half = serial.to_le_bytes().repeat(SERIAL_AT / 8);
+    let half = second_half(serial.to_le_bytes(), 0);
     File::create_new(path).unwrap().write_all_at(&half, SERIAL_AT as u64).unwrap();
     date(path, now);
 }
@@ -65,7 +81,7 @@ pub fn read(path: &Path) -> Result<Content, String> {
         content.insert(number);
     }
     let rest = &bytes[content.len() * BLOCK..];
-    if rest == vec![0; rest.len()] && serial[8..] == serial[..serial.len() - 8] {
+    if rest == vec![0; rest.len()] && serial == second_half(*serial.first_chunk().unwrap(), content.len()) {
         return Ok(content);
     }
     Err(format!("nobody wrote what {} has after its block {}", path.display(), content.len()))
@@ -78,20 +94,27 @@ pub fn has_room(content: &Content) -> bool {
 
 /// Makes the write `number` at the block `index`.
 pub fn write(path: &Path, index: usize, number: usize, now: Duration) {
-    let (offset, block) = ((index * BLOCK) as u64, block(number));
+    if NOISE_EVERY.get().is_some_and(|every| (index + 1).is_multiple_of(*every)) {
+        let serial = *bytes(path).unwrap()[SERIAL_AT..].first_chunk().unwrap();
+        write_at(path, SERIAL_AT as u64, &second_half(serial, index + 1));
+    }
+    write_at(path, (index * BLOCK) as u64, &block(number));
+    date(path, now);
+}
+
+fn write_at(path: &Path, offset: u64, block: &[u8]) {
     if qcow2::is_qcow2(path).unwrap() {
         let written = async {
             let builder = Qcow2::<imago::file::File>::builder_path(path).write(true);
             let image = FormatAccess::new(builder.open(PermissiveImplicitOpenGate::default()).await?);
-            image.write(&block[..], offset).await?;
+            image.write(block, offset).await?;
             image.flush().await
         };
         // The library does its IO within the poll.
         Box::pin(tokio::task::unconstrained(written)).now_or_never().unwrap().unwrap();
     } else {
-        File::options().write(true).open(path).unwrap().write_all_at(&block, offset).unwrap();
+        File::options().write(true).open(path).unwrap().write_all_at(block, offset).unwrap();
     }
-    date(path, now);
 }
 
 /// Copies a disk into a raw image.

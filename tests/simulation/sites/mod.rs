@@ -12,6 +12,7 @@ mod commands;
 mod ending;
 mod ground;
 mod people;
+mod proportions;
 mod stories;
 mod terminal;
 mod watching;

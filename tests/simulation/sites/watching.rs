@@ -95,7 +95,8 @@ impl History {
         {
             let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
             let Some(point) = points_in(&folder).pop() else { continue };
-            if self.watch.points.insert((folder.clone(), point.root)) {
+            // Parts must leave it as it is.
+            if self.watch.points.insert((folder.clone(), point.root)) || folder.join("parts").exists() {
                 let judged =
                     read_point(&folder, &point).and_then(|disks| self.hypervisors().ledger.time_of(vm, &disks));
                 if let Err(why) = judged {

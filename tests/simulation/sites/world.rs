@@ -188,6 +188,16 @@ impl World {
         }
     }
 
+    /// Limits the bulk data between any two hosts of different sites.
+    pub fn narrow_lines(&self, bytes_a_second: u32) {
+        for from in &self.nodes {
+            for to in self.nodes.iter().filter(|to| to.site != from.site) {
+                let port = config(&to.name, to.address).data_listen.port();
+                self.net.narrow(from.address, (to.address, port).into(), bytes_a_second);
+            }
+        }
+    }
+
     /// Makes the network what the nodes and lines say.
     pub fn rewire(&self) {
         self.net.heal_all();

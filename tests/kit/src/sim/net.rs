@@ -74,12 +74,34 @@ struct Wire {
     weather: Weather,
     ways: BTreeMap<(IpAddr, IpAddr), Weather>,
     cuts: BTreeSet<(IpAddr, IpAddr)>,
+    narrows: BTreeMap<(IpAddr, SocketAddr), Narrow>,
     floating: BTreeMap<IpAddr, IpAddr>,
     shares: BTreeMap<IpAddr, Share>,
     sockets: BTreeMap<SocketAddr, Weak<Mutex<Inbox>>>,
     next_port: u16,
     sent: u64,
     trace: Trace,
+}
+
+/// A way that carries one datagram after the other, at a fixed rate.
+#[derive(Debug)]
+struct Narrow {
+    bytes_a_second: u32,
+    /// When the datagrams that wait for it have passed.
+    free_at: Instant,
+}
+
+impl Narrow {
+    /// The longest wait: a router drops what it has no buffer for.
+    const QUEUE: Duration = Duration::from_millis(1500);
+
+    /// How long a datagram of `bytes` waits; `None` if it is dropped.
+    fn enter(&mut self, bytes: usize) -> Option<Duration> {
+        let now = Instant::now();
+        let passed = self.free_at.max(now) + Duration::from_secs(bytes as u64) / self.bytes_a_second;
+        self.free_at = Some(passed).filter(|passed| *passed <= now + Self::QUEUE)?;
+        Some(passed - now)
+    }
 }
 
 impl SimNet {
@@ -91,6 +113,7 @@ impl SimNet {
             weather,
             ways: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            narrows: BTreeMap::new(),
             floating: BTreeMap::new(),
             shares: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -113,6 +136,16 @@ impl SimNet {
     /// Gives the way from one node to another its own weather.
     pub fn set_way(&self, from: IpAddr, to: IpAddr, weather: Weather) {
         self.lock().ways.insert((from, to), weather);
+    }
+
+    /// Limits what one node can send to a port of another.
+    pub fn narrow(&self, from: IpAddr, to: SocketAddr, bytes_a_second: u32) {
+        self.lock().narrows.insert((from, to), Narrow { bytes_a_second, free_at: Instant::now() });
+    }
+
+    /// Ends all such limits.
+    pub fn widen_all(&self) {
+        self.lock().narrows.clear();
     }
 
     /// Cuts one direction: `to` no longer hears `from`. What is on its way still arrives.
@@ -193,13 +226,14 @@ impl Wire {
         let sender = self.floating.get(&from.ip()).copied().unwrap_or(from.ip());
         let inbox = self.sockets.get(&SocketAddr::new(node, to.port())).and_then(Weak::upgrade);
         let weather = self.ways.get(&(sender, node)).copied().unwrap_or(self.weather);
+        let queued = self.narrows.get_mut(&(sender, to)).map_or(Some(Duration::ZERO), |way| way.enter(contents.len()));
         let (inbox, fate) = match inbox {
             _ if contents.len() > PAYLOAD_MAX => (None, Fate::TooLarge),
             _ if self.cuts.contains(&(sender, node)) => (None, Fate::Cut),
-            _ if self.random.random_bool(weather.loss) => (None, Fate::Lost),
+            _ if queued.is_none() || self.random.random_bool(weather.loss) => (None, Fate::Lost),
             None => (None, Fate::Nobody),
             Some(inbox) => {
-                let delay = self.delay(sender, node, weather);
+                let delay = self.delay(sender, node, weather) + queued.unwrap_or_default();
                 let damaged = self.random.random_bool(weather.damage) && !contents.is_empty();
                 (Some(inbox), if damaged { Fate::Damaged(delay) } else { Fate::Arrives(delay) })
             }

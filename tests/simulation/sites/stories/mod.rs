@@ -4,6 +4,7 @@ mod going_back;
 mod hosts;
 mod old_copies;
 mod outages;
+mod parts;
 mod stopping;
 mod three_sites;
 

@@ -1,0 +1,224 @@
+//! R20, cost follows the change. A real site in small: two VMs, each several times larger than the room that Landfall may
+//! use at home, and a limited line. The story runs again with four times the data and the same changes.
+//!
+//! It prints what each flow has cost. `LANDFALL_MEASURED=PATH` measures another program.
+
+mod costs;
+mod guests;
+
+use std::fs;
+
+use costs::{Metered, Spent};
+use guests::Guest;
+use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::volume::Volume;
+use landfall_replica::image::room::STATE_BYTES;
+
+use crate::machine::{Machine, path};
+use crate::site::{Host, Site};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
+
+const TEST: &str = "cost follows the change";
+const VMS: [&str; 2] = ["volume", "image"];
+
+/// In MiB: what home has beside the room of its state, the data of each VM, and what each writes in a busy night.
+const ROOM: u64 = 20;
+const DATA: u64 = 60;
+const NIGHT: u64 = 32;
+/// What the cycles of an idle VM, the logs and the agents' state add to a flow, in MiB.
+const NOISE: u64 = 24;
+
+/// What one flow has cost, in MiB.
+#[derive(Debug)]
+struct Cost {
+    flow: &'static str,
+    /// What had to reach the other site, and what else had to be read to find that out.
+    changed: u64,
+    compared: u64,
+    home: Spent,
+    away: Spent,
+    sent: u64,
+}
+
+struct Story<'a> {
+    home: Metered<'a>,
+    away: Metered<'a>,
+    guests: [Guest<'a>; 2],
+    costs: Vec<Cost>,
+}
+
+/// A site of `host` alone, whose `data_dir` and storage have file systems of these sizes.
+fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster {
+    let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
+    let cluster = Cluster::of(program, host.name(), cap).spec(node(site, host)).create();
+    for (folder, size) in [cluster.first().data_dir(), cluster.first().storage_path()].iter().zip(sizes) {
+        fs::create_dir_all(folder).unwrap();
+        host.run("mount", &["-t", "tmpfs", "-o", &format!("size={size},mode=700"), "none", path(folder)]);
+    }
+    cluster.start_agents();
+    cluster.form();
+    cluster
+}
+
+impl Story<'_> {
+    fn sent(&self) -> u64 {
+        let of = |vm| self.away.node.try_cli(["vm", "show", vm]).ok()?["sent_bytes"].as_u64();
+        VMS.into_iter().filter_map(of).sum::<u64>() >> 20
+    }
+
+    fn type_for_each(&self, line: &str) {
+        for vm in VMS {
+            eventually(LONG, line, || self.home.node.try_cli(line.replace("VM", vm).split(' ')));
+        }
+    }
+
+    fn until_shown(&self, vm: &str, what: &str, is_so: impl Fn(&serde_json::Value) -> bool) {
+        eventually(LONG, what, || {
+            let shown = self.home.node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
+            if is_so(&shown) { Ok(()) } else { Err(shown.to_string()) }
+        });
+    }
+
+    /// Both guests write while nothing is sent.
+    fn write_unsent(&mut self, mibs: u64) {
+        self.type_for_each("vm pause VM");
+        VMS.into_iter().for_each(|vm| self.until_shown(vm, "a pause", |shown| shown["activity"] == "paused"));
+        self.guests.iter_mut().for_each(|guest| guest.write(mibs));
+    }
+
+    fn arrives(&self, flow: &str) {
+        let [_, storage] = self.away.folders();
+        for guest in &self.guests {
+            eventually(LONG, &format!("a point of {} after {flow}", guest.machine.name), guest.arrival(&storage));
+        }
+    }
+
+    /// Counts from `begin` until the other site has a point of each guest's content, and has merged the older ones.
+    fn measure(&mut self, flow: &'static str, changed: u64, compared: u64, begin: impl FnOnce(&mut Self)) {
+        let Self { home: at_home, away: at_away, .. } = *self;
+        let before = self.sent();
+        let mut home = Spent::default();
+        let away = at_away.spend(|| {
+            home = at_home.spend(|| {
+                begin(self);
+                self.arrives(flow);
+                self.outlive_points();
+            });
+        });
+        let cost = Cost { flow, changed, compared, home, away, sent: self.sent().saturating_sub(before) };
+        println!("{cost:?}");
+        self.costs.push(cost);
+    }
+
+    fn outlive_points(&self) {
+        let newest = |vm| {
+            let points = self.away.node.try_cli(["point", "list", vm]).ok()?;
+            points.as_array()?.iter().filter_map(|point| point["point"].as_u64()).max()
+        };
+        for (vm, now) in VMS.map(|vm| (vm, eventually(LONG, "a point", || newest(vm).ok_or("none")))) {
+            eventually(LONG, "later points", || newest(vm) > Some(now + 2));
+        }
+    }
+
+    fn at_home(&mut self, data: u64) {
+        let enable = format!("vm enable VM --to {R_CAP} --recovery-points 1");
+        self.measure("first copy", 2 * data, 0, |story| story.type_for_each(&enable));
+        self.write_unsent(1);
+        self.measure("small cycle", 2, 0, |story| story.type_for_each("vm resume VM"));
+        self.measure("comparison", 0, 2 * data, |story| {
+            story.type_for_each("vm resync VM");
+            VMS.into_iter().for_each(|vm| story.until_shown(vm, "a comparison", |shown| shown["compared"].is_object()));
+        });
+        self.write_unsent(NIGHT);
+        self.measure("busy night", 2 * NIGHT, 0, |story| story.type_for_each("vm resume VM"));
+
+        self.write_unsent(NIGHT);
+        self.home.node.cli(["settings", "set", "bandwidth_limit=30"]);
+        self.type_for_each("vm resume VM");
+        self.until_shown("image", "half of a night", |shown| shown["copy"]["done_bytes"].as_u64() > Some(NIGHT << 19));
+        self.type_for_each("vm pause VM");
+        for node in [self.home.node, self.away.node] {
+            node.kill_agent();
+            node.start();
+            node.wait_ready();
+        }
+        eventually(LONG, "the limit", || self.home.node.try_cli(["settings", "set", "bandwidth_limit=200"]));
+        self.measure("rest of a night, after kills", NIGHT + ROOM / 2, 0, |story| story.type_for_each("vm resume VM"));
+
+        self.measure("added disk", NIGHT, 0, |story| story.guests[1].attach(NIGHT));
+        self.measure("grown disk", 0, NIGHT, |story| story.guests[1].grow(2 * NIGHT));
+    }
+
+    /// All that the move sends is sent while the VMs are off.
+    fn move_away(&mut self, data: u64) {
+        self.write_unsent(1);
+        VMS.into_iter().for_each(|vm| drop(self.home.host.virsh(&["destroy", vm, "--graceful"])));
+        // A volume has no bitmap once its VM is off, and the other site verifies what it starts.
+        self.measure("move, VMs off", 2, 2 * data + NIGHT, |story| {
+            story.type_for_each("vm resume VM");
+            story.type_for_each("failover planned VM --yes");
+        });
+        self.guests.iter_mut().for_each(|guest| guest.machine.host = self.away.host);
+        self.measure("night of an outage", 2 * NIGHT, 0, |story| {
+            story.guests.iter_mut().for_each(|guest| guest.write(NIGHT))
+        });
+        self.measure("3 cycles of an outage", 3, 0, |story| {
+            for _ in 0..3 {
+                story.guests[1].write(1);
+                story.arrives("a write");
+            }
+        });
+    }
+}
+
+fn costs_with(data: u64) -> Option<Vec<Cost>> {
+    let site = crate::site(TEST, &["p1", "r1"])?;
+    let volume = Volume::new(TEST, data << 20)?;
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let r = one_host(&site, away, R_CAP, [STATE_BYTES + (ROOM << 20), 4 << 30]);
+    let p = one_host(&site, home, P_CAP, [STATE_BYTES + (ROOM << 20), ROOM << 20]);
+    pair(&p, &r);
+    allow_return(&p);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    p.first().cli(["settings", "set", "bandwidth_limit=200"]);
+    let guests = VMS.map(|vm| Guest::start(Machine::at(&site, home, vm), data, (vm == "volume").then_some(&volume)));
+    let home = Metered { host: home, node: p.first() };
+    let mut story = Story { home, away: Metered { host: away, node: r.first() }, guests, costs: Vec::new() };
+    println!("each VM has {data} MiB");
+    story.at_home(data);
+    story.move_away(data);
+    for guest in &story.guests {
+        let folder = r.folder().join(&guest.machine.name);
+        r.first().cli(["point", "export", &guest.machine.name, path(&folder)]);
+        assert!(guest.is_exported_in(&folder), "the last point of {} has other content", guest.machine.name);
+    }
+    Some(story.costs)
+}
+
+/// The bounds do not name the size of a VM, unless the flow has to read all of it.
+fn holds_r20(data: u64) {
+    for cost in costs_with(data).unwrap_or_default() {
+        let Cost { flow, changed, compared, home, away, sent } = cost;
+        let within =
+            |what: &str, mibs: u64, most: u64| assert!(mibs <= most, "{flow}: {what} {mibs} MiB, more than {most}");
+        within("a root holds", home.root.max(away.root), ROOM * 3 / 4);
+        within("home's storage holds", home.storage, 0);
+        within("the line carries", sent, changed + 1);
+        // The disk, and the spool.
+        within("home reads", home.read, (2 * changed + compared) * 9 / 8 + NOISE);
+        within("home writes", home.written, changed * 9 / 8 + compared / 32 + NOISE);
+        // The log, the overlay, its folds and the base.
+        within("the other site writes", away.written, 6 * changed + compared / 32 + NOISE);
+        within("the other site's storage holds", away.storage, 3 * changed + NOISE);
+    }
+}
+
+#[test]
+fn cost_follows_the_change() {
+    holds_r20(DATA);
+}
+
+#[test]
+fn four_times_the_data_costs_no_more() {
+    holds_r20(4 * DATA);
+}

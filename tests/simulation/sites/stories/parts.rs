@@ -1,0 +1,66 @@
+//! A guest that changes more than its line carries and its host can spool.
+
+use landfall_replica::image::room::STATE_BYTES;
+
+use super::super::watching::points_in;
+use super::super::{History, live};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+
+impl History {
+    fn replica_on(&self, host: usize) -> std::path::PathBuf {
+        self.hypervisors().hosts[host].storage().join(self.id(DB).to_string())
+    }
+
+    fn hosts_with_parts(&self) -> Vec<usize> {
+        self.world.hosts_of(1).into_iter().filter(|host| self.replica_on(*host).join("parts").exists()).collect()
+    }
+}
+
+/// Goes on with `story` once both copies of the database have had nothing but parts for many intervals.
+async fn outrun(seed: u64, story: impl AsyncFnOnce(&mut History)) -> String {
+    live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if !history.world.ground.is_mounted() {
+            return;
+        }
+        history.expect(0, "vm pause web", 0).await;
+        history.pass(A_WHILE).await;
+        history.world.narrow_lines(3000);
+        history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
+        history.pass(8 * A_WHILE).await;
+        assert_eq!(history.hosts_with_parts().len(), 2);
+        story(history).await;
+    })
+    .await
+}
+
+#[test]
+fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copies() {
+    tell(1, |seed| {
+        outrun(seed, async |history| {
+            let status = history.world.call(0, "status").await.stdout;
+            assert!(status.contains("the guest changes at least") && status.contains("the line carries"), "{status}");
+            let copies = history.hosts_with_parts();
+            let since = history.now();
+            // Too little for an ordinary cycle, which takes a quarter.
+            history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (200 << 10)));
+            assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
+            let events = history.expect(1, "event tail --no-follow", 0).await;
+            assert!(!events.contains("falls behind"), "{events}");
+            let newest = |history: &History, copy: usize| points_in(&history.replica_on(copies[copy])).pop();
+            assert!(history.wait_until(A_WHILE, |history| newest(history, 0) == newest(history, 1)).await);
+        })
+    });
+}
+
+#[test]
+fn a_failover_amid_parts_starts_from_the_last_whole_point_and_frees_their_room() {
+    tell(1, |seed| {
+        outrun(seed, async |history| {
+            let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
+            history.lose_home().await;
+            let state = history.world.state(1).unwrap();
+            assert_eq!(state.vm(history.id(DB)).promotion.unwrap().point.root, last.root);
+            assert!(history.wait_until(A_WHILE, |history| history.hosts_with_parts().is_empty()).await);
+        })
+    });
+}
