@@ -154,7 +154,7 @@ fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
     arrives(host, "work", &content);
     let last = newest(host);
 
-    storage.leave(MIB);
+    storage.leave(0);
     eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points there"));
     assert!(room::available(&host.storage_path()).unwrap() > 12 * MIB);
     assert!(format!("{:?}", host.events()).contains("points_gave_way"));

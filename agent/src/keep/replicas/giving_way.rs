@@ -100,7 +100,7 @@ impl Replicas {
         let outcome = store.give_way(own);
         self.record(vm, replica.epoch, store);
         // Once they are off the list, the alert is due whatever has failed after that.
-        if surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
+        if store.last_part().is_some() || surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
             return outcome.map(|_| false);
         }
         let message = format!(

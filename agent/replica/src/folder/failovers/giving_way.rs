@@ -14,6 +14,9 @@ use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
+/// Enough for a new manifest and the records beside it.
+const LIST_BYTES: u64 = 512 << 10;
+
 /// Where the points of a failed-over VM begin.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnPoints {
@@ -30,7 +33,7 @@ pub struct OwnPoints {
 pub struct Surplus {
     /// Their numbers, oldest first.
     pub points: Vec<u64>,
-    /// The room that only they take.
+    /// The room that only they take, and the parts above them.
     pub bytes: u64,
 }
 
@@ -44,9 +47,11 @@ impl ReplicaStore {
         let (mut going, held): (Vec<_>, Vec<_>) = self.manifest.points.iter().partition(is_unheld);
         let needed = self.layers_of(&held)?;
         going.retain(|point| point.disks.iter().any(|disk| !needed.contains(&disk.file)));
+        let points = going.iter().map(|point| point.sequence).collect();
+        going.extend(self.last_part());
         let size = |name: &String| self.layout().path(name).metadata().map_or(0, |file| 512 * file.blocks());
         let bytes = self.layers_of(&going)?.difference(&needed).map(size).sum();
-        Ok(Surplus { points: going.iter().map(|point| point.sequence).collect(), bytes })
+        Ok(Surplus { points, bytes })
     }
 
     fn layers_of(&self, points: &[&PointEntry]) -> Result<BTreeSet<String>, Refusal> {
@@ -57,7 +62,7 @@ impl ReplicaStore {
         Ok(layers)
     }
 
-    /// Removes the [`ReplicaStore::surplus`] and returns it. The session under way ends.
+    /// Removes the [`ReplicaStore::surplus`], and returns that of the points. The session under way ends.
     pub fn give_way(&mut self, own: OwnPoints) -> Result<Surplus, Refusal> {
         self.refuse_overwritten()?;
         self.check_frozen()?;
@@ -71,8 +76,9 @@ impl ReplicaStore {
             self.collect()?;
             return self.retain().map(|()| surplus);
         };
-        // Turning them back would read all that goes. And on a full disk the new list needs their room.
-        for disk in &newest.disks {
+        // On a full disk the new list needs the room of the indexes. They are made anew when they are needed.
+        let is_full = durable::free_bytes(self.folder())? < LIST_BYTES;
+        for disk in newest.disks.iter().filter(|_| is_full) {
             self.trusted.remove(&disk.target);
             durable::remove(&self.layout().index(&disk.target))?;
         }
