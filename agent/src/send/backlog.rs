@@ -5,6 +5,7 @@
 //! and where it was written `since` the mark. Losing the file costs a comparison.
 
 use std::io;
+use std::sync::atomic::Ordering;
 
 use landfall_proto::id::{DiskTarget, Position, Root, UnixMillis};
 use landfall_proto::message::data::{ChangeSet, Tip};
@@ -155,7 +156,7 @@ impl Backlog {
     /// The one that is saved for the relationship that began at `relationship`. Blocks.
     pub fn load(folder: &SenderFolder, relationship: UnixMillis) -> Option<Self> {
         let saved = Self::decode(&std::fs::read(folder.folder.join(FILE)).ok()?)?;
-        (saved.relationship == relationship).then_some(saved)
+        (saved.relationship == relationship).then_some(saved).inspect(|saved| saved.show(folder))
     }
 
     /// Saves it durably, and then removes the indexes that it does not name. Blocks.
@@ -164,13 +165,19 @@ impl Backlog {
         let bytes = self.encode().map_err(|error| durable::fault("write", &path, &error))?;
         durable::replace(&path, &bytes)?;
         self.is_saved = true;
+        self.show(folder);
         folder.indexes()?.retain(&self.roots())
     }
 
     /// Removes the saved one, if there is one. Blocks.
     pub fn remove(folder: &SenderFolder) -> Result<(), Refusal> {
         let path = folder.folder.join(FILE);
+        folder.has_parts.store(false, Ordering::Relaxed);
         if path.exists() { durable::remove(&path).and_then(|()| durable::sync_folder(&folder.folder)) } else { Ok(()) }
+    }
+
+    fn show(&self, folder: &SenderFolder) {
+        folder.has_parts.store(self.in_round || self.base.is_some_and(|base| base.is_part()), Ordering::Relaxed);
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {

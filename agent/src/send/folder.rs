@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
@@ -26,12 +27,21 @@ pub struct SenderFolder {
     untracked: Arc<parking_lot::Mutex<(u64, BTreeSet<DiskTarget>)>>,
     /// If the VM was off at the last instant: its run, and the first point that was taken while it was off.
     off: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
+    /// Whether the saved backlog goes in parts.
+    pub(super) has_parts: Arc<AtomicBool>,
 }
 
 impl SenderFolder {
     /// The sender's files in `folder`. Only one value exists for each folder; its clones take turns.
     pub fn new(folder: PathBuf) -> Self {
-        Self { folder, room: Room::default(), turn: Arc::default(), untracked: Arc::default(), off: Arc::default() }
+        Self {
+            folder,
+            room: Room::default(),
+            turn: Arc::default(),
+            untracked: Arc::default(),
+            off: Arc::default(),
+            has_parts: Arc::default(),
+        }
     }
 
     /// Waits for exclusive access to the files. The disk work of an ended sender continues for a while, and two writers

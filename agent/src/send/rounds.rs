@@ -3,13 +3,15 @@
 //! A part is read into the spool at the disk's speed, and sent once the VM is released. So no job waits for the line.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use landfall_api::shapes::words::Activity;
-use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part::{self, PARTS_SINCE};
 use landfall_proto::seam::Clock;
+use landfall_proto::{Class, Refusal};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, ChangeSetWriter, extent, scan_part};
@@ -19,10 +21,26 @@ use super::capture::discard;
 use super::direct::Pass;
 use super::folder::SenderFolder;
 use super::progress::Progress;
+use super::senders::Senders;
 use super::session::{Session, Trouble};
 use super::sources::DiskSource;
 use super::{Sender, SenderState, room};
 use crate::decide::send::rounds::{CYCLE_MOST, Closing};
+
+impl Senders {
+    /// Why `vm` must not be shut down for its last changes now: it would be off until all parts are sent.
+    pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
+        self.sender_folder(vm).has_parts.load(Ordering::Relaxed).then(|| {
+            Refusal::new(
+                Class::Failed,
+                "not_sent",
+                "a large change of the VM is still being sent, so the VM keeps running",
+            )
+            .field("vm")
+            .remedy(format!("wait for its next recovery point; `landfall vm show {vm}` shows the progress"))
+        })
+    }
+}
 
 impl Sender {
     /// Spools the next part, or the change set of a point.

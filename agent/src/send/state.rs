@@ -104,6 +104,8 @@ pub(super) fn load(
         record.save(folder)?;
         return Ok((record, None));
     }
+    // A failover has to know of it before the holder is reached.
+    Backlog::load(sender_folder, relationship);
     let sealed = spool.exists().then(|| inspect(&spool)).transpose();
     let sealed = sealed.unwrap_or_else(|refusal| {
         tracing::warn!(%refusal, "a waiting change set cannot be read: a new one is taken");

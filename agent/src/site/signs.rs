@@ -59,7 +59,7 @@ pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),
-        is_sent: has_point && not_sending.is_none(),
+        is_sent: has_point && not_sending.is_none() && parts.senders.backlog(vm).is_none(),
         // A restore waits for its sender itself, and words what holds that up.
         fault: unaddressed
             .or(home.fault.clone())

@@ -129,7 +129,8 @@ impl Failover {
         }
         if let Some(report) = self.node.vms.vm(vm) {
             self.replicated_disks(&report)?;
-            if let Some(fault) = self.sender_fault(vm).filter(|_| report.state == VmState::Running) {
+            let delay = self.sender_fault(vm).or_else(|| self.senders.backlog(vm));
+            if let Some(fault) = delay.filter(|_| report.state == VmState::Running) {
                 // It would be off for as long as that lasts.
                 self.senders.hurry(vm);
                 return Err(fault);

@@ -74,7 +74,7 @@ impl Failover {
         let runs = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
         let unsent = self.senders.any_figures(vm).and_then(|sender| {
             // With a fault it would be off for as long as that lasts.
-            sender.reading.0.left_out.or(sender.fault.filter(|_| runs))
+            sender.reading.0.left_out.or(sender.fault.or_else(|| self.senders.backlog(vm)).filter(|_| runs))
         });
         let overdue = debt::overdue(&self.node.state(), vm, debts::now(&self.node));
         if let Some(obstacle) = overdue.or(unsent).or(self.obstacle_to_stop(&run.replica.vm).await?) {

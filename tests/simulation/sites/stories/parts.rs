@@ -1,5 +1,7 @@
 //! A guest that changes more than its line carries and its host can spool.
 
+use std::time::Duration;
+
 use landfall_replica::image::room::STATE_BYTES;
 
 use super::super::watching::points_in;
@@ -16,8 +18,8 @@ impl History {
     }
 }
 
-/// Goes on with `story` once both copies of the database have had nothing but parts for many intervals.
-async fn outrun(seed: u64, story: impl AsyncFnOnce(&mut History)) -> String {
+/// Goes on with `story` once both copies of the database have had nothing but parts for some `time`.
+async fn outrun(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)) -> String {
     live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
         if !history.world.ground.is_mounted() {
             return;
@@ -26,7 +28,7 @@ async fn outrun(seed: u64, story: impl AsyncFnOnce(&mut History)) -> String {
         history.pass(A_WHILE).await;
         history.world.narrow_lines(3000);
         history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
-        history.pass(8 * A_WHILE).await;
+        history.pass(time).await;
         assert_eq!(history.hosts_with_parts().len(), 2);
         story(history).await;
     })
@@ -36,7 +38,7 @@ async fn outrun(seed: u64, story: impl AsyncFnOnce(&mut History)) -> String {
 #[test]
 fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copies() {
     tell(1, |seed| {
-        outrun(seed, async |history| {
+        outrun(seed, 8 * A_WHILE, async |history| {
             let status = history.world.call(0, "status").await.stdout;
             assert!(status.contains("the guest changes at least") && status.contains("the line carries"), "{status}");
             let copies = history.hosts_with_parts();
@@ -55,12 +57,29 @@ fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copi
 #[test]
 fn a_failover_amid_parts_starts_from_the_last_whole_point_and_frees_their_room() {
     tell(1, |seed| {
-        outrun(seed, async |history| {
+        outrun(seed, 8 * A_WHILE, async |history| {
             let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
             history.lose_home().await;
             let state = history.world.state(1).unwrap();
             assert_eq!(state.vm(history.id(DB)).promotion.unwrap().point.root, last.root);
             assert!(history.wait_until(A_WHILE, |history| history.hosts_with_parts().is_empty()).await);
+        })
+    });
+}
+
+#[test]
+fn a_planned_failover_stops_no_vm_amid_parts() {
+    tell(1, |seed| {
+        // Before the second round has ended, so that the sender has no fault yet.
+        outrun(seed, A_WHILE, async |history| {
+            history.world.call(0, "failover planned db --yes --timeout 20s").await;
+            assert_eq!(history.host_of_db(), 0);
+            let status = history.world.call(0, "failover status db").await.stdout;
+            assert!(status.contains("is still being sent"), "{status}");
+            history.world.net.widen_all();
+            let has_moved =
+                |history: &History| history.hypervisors().running(history.id(DB)).iter().any(|host| *host > 0);
+            assert!(history.wait_until(4 * A_WHILE, has_moved).await);
         })
     });
 }
