@@ -16,7 +16,7 @@ use crate::table::{Table, ToText};
 pub(crate) struct Arguments {
     /// The VM's name, its UUID, or the first 8 digits of that.
     vm: VmSelector,
-    /// Stops them, and removes their unfinished files.
+    /// Stops them, and removes their unfinished files. Default: off.
     #[arg(long)]
     stop: bool,
 }
