@@ -64,8 +64,10 @@ impl ReplicaStore {
         self.save().inspect_err(|_| self.manifest = before)?;
         self.moved.clear();
         self.filling.clear();
-        // Before anything is folded, which needs room.
-        self.collect()?;
+        if !going.is_empty() {
+            // Before anything is folded, which needs room.
+            self.collect()?;
+        }
         self.record_stamps()?;
         self.retain()
     }
