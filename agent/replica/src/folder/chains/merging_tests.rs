@@ -208,7 +208,7 @@ fn history(seed: u64) {
     let points = [0, 2, 24][seed as usize % 3];
     let mut holder = Holder::new(&[512 * 1200, 512 * 130], points, Some(random.random_range(1..300_000)), seed);
     let mut readers = Vec::new();
-    for step in 0..120 {
+    for step in 0..rounds(60, 120) as usize {
         let kind = random.random_range(0..20);
         let point = *listed(&holder.store).choose(&mut random).unwrap();
         println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", holder.store.merging);
