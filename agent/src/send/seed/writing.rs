@@ -298,6 +298,7 @@ fn put(file: &File, extent: &Extent) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use landfall_kit::content::{StepClock, random_bytes};
+    use landfall_proto::id::UnixMillis;
     use landfall_proto::message::site::ExportFigures;
     use landfall_vm::service::{Image, ImageFormat};
 
