@@ -41,7 +41,7 @@ fn the_examples_of_each_release_are_kept() {
         let answer = Command::new("git").current_dir(&root).args(arguments).output().ok()?;
         answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap())
     };
-    let code = |text: &str| text.lines().filter(|line| !line.starts_with("#![allow(deprecated")).collect::<String>();
+    let code = |text: &str| text.lines().filter(|line| !line.contains("keep their old names")).collect::<String>();
     let files = std::fs::read_dir(root.join("tests/embedding/released")).unwrap();
     let kept: Vec<String> = files.map(|file| code(&std::fs::read_to_string(file.unwrap().path()).unwrap())).collect();
     let (_, releases) = include_str!("../versions/build").lines().find_map(|line| line.split_once("set -- ")).unwrap();

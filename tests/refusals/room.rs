@@ -35,7 +35,9 @@ fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf
         site.first().cli(["settings", "set", "replication_enabled=true"]);
     }
     vms.map(|vm| {
-        let disk = VmFolder::new(vm).disk("vda", MIB, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
+        // A command that names a raw image gets one after a failover too, which the test can write.
+        let guest = VmFolder::new(vm).command(["/bin/sh", "-c", "exec sleep 3600 3<>\"$0\"", "vda.raw"]);
+        let disk = guest.disk("vda", MIB, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
         File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
         let enable = ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--timeout", "120s"];
         eventually(SOON, "the VM to be found and enabled", || p.first().try_cli(enable));
@@ -115,7 +117,8 @@ fn a_host_with_indexes_gets_a_work_dir_and_needs_no_more_room_in_its_data_dir() 
     let restart_with = |line: String| {
         fs::write(p1.config_file(), format!("{line}\n{file}")).unwrap();
         p1.restart_agent();
-        p1.wait_ready();
+        // Its socket is there before the folders have moved.
+        eventually(LONG, "the agent to answer", || p1.try_cli(["vm", "list"]));
     };
     restart_with(format!("work_dir = {work_dir:?}"));
     assert!(format!("{:?}", p1.events()).contains("work_dir_unusable") && !work_dir.exists());
@@ -174,21 +177,21 @@ fn a_failback_or_move_that_does_not_fit_is_refused_before_it_changes_anything() 
     let [Some(pool), Some(storage)] = folders.each_ref().map(|path| small(path)) else { return };
     let [pool_name, storage_name] = folders.each_ref().map(|path| path.to_string_lossy());
     let disks = protect(&p, &r, ["db", "web"]);
-    let no_room = |node: &Node, verb: &str| {
+    let no_room = |node: &Node, words: &[&str]| {
         eventually(LONG, "the refusal", || {
-            let failure = node.try_cli(["site", verb, "--yes"]).unwrap_err();
+            let failure = node.try_cli([&["site"], words, &["--yes"]].concat()).unwrap_err();
             if failure.code == "no_room" { Ok(failure.message) } else { Err(failure.to_string()) }
         })
     };
     storage.leave(3 * MIB / 2);
-    assert!(no_room(p1, "move").contains(&*storage_name));
+    assert!(no_room(p1, &["failover", p.cap()]).contains(&*storage_name));
 
     let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
     // Each has room for one VM.
     pool.leave(18 * MIB);
     storage.leave(32 * MIB);
     for node in [r1, p1] {
-        let message = no_room(node, "failback");
+        let message = no_room(node, &["failback"]);
         assert!(message.contains(&*pool_name) && message.contains(&*storage_name), "{message}");
     }
     assert_eq!(fs::read_dir(&folders[1]).unwrap().filter(|one| one.as_ref().unwrap().path().is_dir()).count(), 0);
