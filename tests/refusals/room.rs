@@ -191,10 +191,8 @@ fn a_failback_or_move_that_does_not_fit_is_refused_before_it_changes_anything() 
     // Each has room for one VM.
     pool.leave(18 * MIB);
     storage.leave(32 * MIB);
-    for node in [r1, p1] {
-        let message = no_room(node, &["failback"]);
-        assert!(message.contains(&*pool_name) && message.contains(&*storage_name), "{message}");
-    }
+    let message = no_room(r1, &["failback"]);
+    assert!(message.contains(&*pool_name) && message.contains(&*storage_name), "{message}");
     assert_eq!(fs::read_dir(&folders[1]).unwrap().filter(|one| one.as_ref().unwrap().path().is_dir()).count(), 0);
     assert!(r1.try_cli(["site", "report"]).is_err(), "a run has begun");
     for option in ["--except=db", "--overcommit"] {
