@@ -118,7 +118,7 @@ fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
 fn arrives(holder: &Node, disk: &Path) {
     let wanted = blake3::hash(&fs::read(disk).unwrap());
     let manifest =
-        holder.storage_path().join(holder.cli(["vm", "show", "work"])["id"].as_str().unwrap()).join("manifest");
+        holder.storage_path().join(holder.cli(["vm", "show", "work"])["uuid"].as_str().unwrap()).join("manifest");
     eventually(LONG, "a point with the changes", || {
         let newest = Manifest::load(&manifest).unwrap().and_then(|mut manifest| manifest.points.pop());
         newest.is_some_and(|point| wanted == point.disks[0].root.0)

@@ -1,30 +1,28 @@
 //! The replicas that this node receives: their folders, their registration with the VM service, their figures.
 
 pub mod applying;
+mod chosen;
 pub mod difference;
 pub mod files;
-pub mod leftovers;
-pub mod mending;
-pub mod obstacles;
-pub mod proving;
-pub mod readings;
-pub mod spacing;
-pub mod stored;
-
-pub(crate) mod meter;
-pub(crate) mod shares;
-
-mod chosen;
 mod forks;
 mod giving_way;
 mod history;
 pub(crate) mod identity;
+pub mod leftovers;
+pub mod mending;
 mod merging;
+pub(crate) mod meter;
+pub mod obstacles;
+pub mod proving;
+pub mod readings;
 mod registration;
 mod replaying;
 mod scrubbing;
+pub(crate) mod shares;
 mod sightings;
+pub mod spacing;
 mod staging;
+pub mod stored;
 mod trails;
 pub(crate) mod unsent;
 mod wanted;
