@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{StorageName, VmId};
+use landfall_proto::id::{Root, StorageName, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::site::KeptBranch;
 use landfall_proto::model::{HeldPoint, PointName, Replica};
@@ -13,13 +13,22 @@ use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Merges, PointEntry};
 use landfall_store::State;
 
+use super::Replicas;
 use super::merging::merge_turn;
 use super::stored::size_of;
-use super::{Exported, Replicas};
 use crate::decide::keep::former::stand_in;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
+
+/// What an export wrote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exported {
+    /// The point.
+    pub point: u64,
+    /// Each disk's name, size in bytes, and root.
+    pub files: Vec<(String, u64, Root)>,
+}
 
 impl Replicas {
     /// The folder that the replica of `vm` has or would have at each storage location.

@@ -32,7 +32,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::{Epoch, Root, StorageName, VmId};
+use landfall_proto::id::{Epoch, StorageName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, Point, PointState, StagingFaults, Traffic};
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::Replica;
@@ -42,6 +42,7 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
+pub use self::history::Exported;
 use self::wanted::Committed;
 use crate::keep::replicas::obstacles::Obstacles;
 use crate::keep::replicas::readings::Proving;
@@ -102,15 +103,6 @@ pub struct Replicas {
 /// of some hundred MiB is applied within.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 const CLOSE_CHECK: Duration = Duration::from_millis(10);
-
-/// What an export wrote.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
-    /// The point.
-    pub point: u64,
-    /// Each disk's name, size in bytes, and root.
-    pub files: Vec<(String, u64, Root)>,
-}
 
 impl Replicas {
     /// The replicas of `node`, none of them open yet.
