@@ -7,7 +7,10 @@
 //! | none | nothing | every block is left |
 //! | none | some content | the disk is hashed, and its index aligned |
 
+use std::collections::BTreeMap;
+
 use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::Tip;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
@@ -20,6 +23,9 @@ use super::session::{Session, Trouble};
 use super::{Sender, SenderState, left_out, room};
 use crate::decide::send::resync::Indexes;
 use crate::node::half_written::{half_written, is_half_written};
+
+/// For each disk that the sender knows, whether it has replaced that of the holder's point. It outlasts the disk's growth.
+type Replaced = BTreeMap<DiskTarget, bool>;
 
 /// Whether the holder's `newest` content is what the sender `knows`. After a fork it has a higher number.
 fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
@@ -39,6 +45,8 @@ impl Sender {
         }
         let is_empty = session.newest.is_none() && !session.comparable;
         let known = saved.filter(|_| goes_on || !is_empty).or_else(|| self.of_last_point(line, session.newest));
+        let judged = known.iter().flat_map(|known| &known.disks);
+        let replaced: Replaced = judged.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
         let (mut backlog, mut indexes) = match known {
             Some(backlog) => self.with_usable_indexes(backlog).await?,
             None => (Backlog::new(&self.primary, session.newest), Indexes::Lost),
@@ -50,7 +58,7 @@ impl Sender {
         backlog.base = session.newest;
         if indexes != Indexes::Whole {
             self.record_comparison(session, indexes)?;
-            backlog = self.with_all_disks(backlog, session).await?;
+            backlog = self.with_all_disks(backlog, &replaced, session).await?;
             self.show_source(if is_empty { "initial" } else { "compare" });
             line.progress = None;
         } else if !backlog.is_saved {
@@ -125,7 +133,12 @@ impl Sender {
     }
 
     /// Gives each disk that `backlog` lacks an index of zeroes, and saves it. Their old indexes go, so none is there twice.
-    async fn with_all_disks(&self, mut backlog: Backlog, session: &mut Session) -> Result<Backlog, Trouble> {
+    async fn with_all_disks(
+        &self,
+        mut backlog: Backlog,
+        replaced: &Replaced,
+        session: &mut Session,
+    ) -> Result<Backlog, Trouble> {
         left_out::fault_of_others(&self.primary, &self.report()?).map_or(Ok(()), Err)?;
         let reads_by_instants = self.node.vms.abilities().await?.reads_by_instants;
         for (place, spec) in self.primary.vm.disks.iter().enumerate() {
@@ -146,7 +159,8 @@ impl Sender {
                 disk.is_aligned = false;
                 disk.unread_from = Some(0);
                 // Nothing tells what another sender's parts have replaced.
-                disk.is_replaced = session.lists_points() && session.newest.is_some_and(|top| top.is_part());
+                let has_parts = session.lists_points() && session.newest.is_some_and(|top| top.is_part());
+                disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);
             }
             backlog.disks.insert(place, disk);
             backlog.needs_mark = reads_by_instants;
