@@ -42,6 +42,8 @@ pub(super) struct Stack {
     pub(super) disk_bytes: u64,
     /// The room for a fold, which then frees at least as much.
     pub(super) room: u64,
+    /// What a fold may take that is not urgent. The rest is for change sets and guests.
+    pub(super) spare_room: u64,
     /// The room for a fold across needed files, which keeps it.
     pub(super) lasting_room: u64,
 }
@@ -84,8 +86,8 @@ impl Stack {
     pub(super) fn due(&self) -> Option<Range<usize>> {
         let is_due = |window: &Range<usize>| {
             let total = self.total(window);
-            // The other half of the room is for change sets and guests.
-            let is_affordable = self.cost(window) <= self.room / 2;
+
+            let is_affordable = self.cost(window) <= self.spare_room;
             let is_half_superseded = total >= 2 * self.full_bytes() && window.len() >= FOLD_LEAST;
             let pays = total <= self.layers[window.start].allowance
                 || total >= LARGE_SHARE * self.largest(window).max(LARGE_BYTES)
@@ -109,7 +111,7 @@ impl Stack {
         let is_even = |window: &Range<usize>| 5 * self.largest(window) <= 3 * self.total(window);
         // Room that stays taken weighs more than a write.
         let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
-        let even = self.windows().filter(|window| is_even(window) && self.cost(window) <= self.room / 2);
+        let even = self.windows().filter(|window| is_even(window) && self.cost(window) <= self.spare_room);
         let best = even.min_by_key(|window| (window.len() < FOLD_LEAST, price(window)));
         best.or_else(|| self.windows().filter(|_| files > FILES_URGENT).min_by_key(price))
     }
@@ -175,7 +177,13 @@ mod tests {
     /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the bytes written for each byte that came.
     fn series(count: u64, files_most: usize, size: impl Fn(u64) -> u64) -> f64 {
         let point = Layer { bytes: 4 << 30, is_needed: true, is_fixed: true, ..Layer::default() };
-        let mut stack = Stack { layers: vec![point; 12], disk_bytes: 3 << 40, room: 9 << 40, lasting_room: 4 << 40 };
+        let mut stack = Stack {
+            layers: vec![point; 12],
+            disk_bytes: 3 << 40,
+            room: 9 << 40,
+            spare_room: 4 << 40,
+            lasting_room: 4 << 40,
+        };
         let mut written = 0;
         for number in 0..count {
             stack.layers.insert(1, Layer { bytes: size(number), ..Layer::default() });
@@ -201,11 +209,13 @@ mod tests {
     #[test]
     fn no_fold_begins_without_room() {
         let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
-        let mut stack = Stack { layers, disk_bytes: 1 << 40, room: 12 << 30, lasting_room: 0 };
+        let mut stack = Stack { layers, disk_bytes: 1 << 40, room: 12 << 30, spare_room: 6 << 30, lasting_room: 0 };
         assert_eq!(stack.due(), Some(0..6));
         stack.room = 3 << 30;
+        stack.spare_room = stack.room / 2;
         assert_eq!([stack.due(), stack.shortening(30), stack.shortening(55)], [None, None, Some(0..2)]);
         stack.room = 1 << 30;
+        stack.spare_room = stack.room / 2;
         assert_eq!(stack.shortening(55), None);
     }
 

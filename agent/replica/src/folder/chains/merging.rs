@@ -47,6 +47,11 @@ impl Merging {
         self.jobs.clear();
     }
 
+    /// Whether a fold holds room that it will give back.
+    pub(in crate::folder) fn is_folding(&self) -> bool {
+        self.jobs.iter().any(|job| !job.is_merge())
+    }
+
     /// The names of the files that are being written.
     pub(super) fn drafts(&self) -> impl Iterator<Item = String> {
         self.jobs.iter().map(|job| format!("{}{}", job.layers[0], durable::TEMPORARY))

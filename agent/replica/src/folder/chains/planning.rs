@@ -141,6 +141,7 @@ impl ReplicaStore {
             layers: self.overlays(survey, chain),
             disk_bytes: chain.disk_bytes,
             room,
+            spare_room: lasting.min(most),
             lasting_room,
         };
         let begin = |chain: &Chain, stack: &Stack, window: Range<usize>| {

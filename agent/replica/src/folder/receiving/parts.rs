@@ -107,9 +107,11 @@ impl ReplicaStore {
         Ok(!is_spared && chain::chain(self.layout(), &disk.file)?.len() == 1)
     }
 
-    /// The room of the parts above the newest point. Those of a first copy do not count: they are all that the replica has.
+    /// The room of the parts that are to go if the next one does not fit. Those of a first copy stay, since they are all
+    /// that the replica has. So do all while a fold is under way, whose end frees room.
     pub fn room_of_parts(&self) -> u64 {
-        let Some(last) = self.last_part().filter(|_| !self.manifest.points.is_empty()) else { return 0 };
+        let may_go = !self.manifest.points.is_empty() && !self.merging.is_folding();
+        let Some(last) = self.last_part().filter(|_| may_go) else { return 0 };
         let files = |entry: &PointEntry| -> Vec<String> {
             entry.disks.iter().flat_map(|disk| chain::chain(self.layout(), &disk.file).unwrap_or_default()).collect()
         };

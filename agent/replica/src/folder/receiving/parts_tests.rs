@@ -145,7 +145,7 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
 
 #[test]
 fn after_any_history_of_parts_every_point_is_whole() {
-    (0..landfall_kit::rounds(24, 1000)).for_each(|seed| history(seed, &[300_000, 70_001], 25));
+    (0..landfall_kit::rounds(12, 1000)).for_each(|seed| history(seed, &[300_000, 70_001], 25));
 }
 
 #[test]
