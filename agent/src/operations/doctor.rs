@@ -17,7 +17,7 @@ use crate::decide::failover::network::planned;
 use crate::decide::keep::placement::Candidate;
 use crate::decide::operations::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
 use crate::decide::operations::rotation_findings::RotationFact;
-use crate::decide::operations::{old_tests, silence};
+use crate::decide::operations::{forgotten, silence};
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::programs;
@@ -57,7 +57,7 @@ pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorR
     );
     facts.noted =
         [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
-    facts.noted.extend(old_tests::findings(&state, facts.now, node.config.testing.day_ms()));
+    facts.noted.extend(forgotten::findings(&state, facts.now, node.config.testing.day_ms()));
     let advice = of_site(node, &state, site.ok().as_ref(), &mut facts);
     match left {
         Ok(Ok(left)) => facts.left = left,

@@ -3,9 +3,9 @@
 pub mod cap_address_findings;
 pub mod causes;
 pub mod doctor;
+pub mod forgotten;
 pub mod notice;
 pub mod notice_text;
-pub mod old_tests;
 pub mod rotation_findings;
 pub mod silence;
 pub mod storage_name;
