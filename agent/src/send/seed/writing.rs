@@ -114,9 +114,9 @@ async fn last_instant(
         };
         let (standstill, instant) = BusyWait::default().until_free(begin).await?;
         let shown = instant.clone();
-        let changes = on_disk(writing, move |writing| writing.changes(&shown)).await?.unwrap_or_default();
+        let changes = on_disk(writing, move |writing| writing.changes(&shown)).await?;
         let bytes: u64 = changes.iter().flatten().map(|range| range.end - range.start).sum();
-        if bytes <= CLOSING_BYTES || bytes > before - before / 4 {
+        if since.is_none() || bytes <= CLOSING_BYTES || bytes > before - before / 4 {
             return Ok((standstill, instant));
         }
         tracing::info!(%vm, bytes, "the seed catches up with what the VM has written");
@@ -199,9 +199,14 @@ impl Writing {
         Ok(ImageSink { file, path, export: &self.export, before })
     }
 
-    /// `None` unless the writes to every disk are tracked.
-    fn changes(&self, instant: &Instant) -> Result<Option<Changes>, Refusal> {
-        self.disks.iter().map(|disk| open_at(&instant.frozen.images, &instant.views, disk)?.changed()).collect()
+    /// A disk whose writes are not known counts as written whole, as the VM's definition always does.
+    fn changes(&self, instant: &Instant) -> Result<Changes, Refusal> {
+        let mut changes = Changes::new();
+        for disk in &self.disks {
+            let known = open_at(&instant.frozen.images, &instant.views, disk)?.changed()?;
+            changes.push(known.unwrap_or_else(|| std::iter::once(0..disk.bytes).collect()));
+        }
+        Ok(changes)
     }
 
     /// Copies `changes` again while the VM runs.
