@@ -37,7 +37,9 @@ impl Senders {
                 "a large change of the VM is still being sent, so the VM keeps running",
             )
             .field("vm")
-            .remedy(format!("wait for its next recovery point; `landfall vm show {vm}` shows the progress"))
+            .remedy(format!(
+                "wait for its next recovery point, or shut it down yourself; `landfall vm show {vm}` shows the progress"
+            ))
         })
     }
 }

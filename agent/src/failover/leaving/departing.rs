@@ -129,8 +129,10 @@ impl Failover {
         }
         if let Some(report) = self.node.vms.vm(vm) {
             self.replicated_disks(&report)?;
-            let delay = self.sender_fault(vm).or_else(|| self.senders.backlog(vm));
-            if let Some(fault) = delay.filter(|_| report.state == VmState::Running) {
+            if self.backlog_of_running(vm).is_some() {
+                return self.wait_for_backlog(vm, departure).await;
+            }
+            if let Some(fault) = self.sender_fault(vm).filter(|_| report.state == VmState::Running) {
                 // It would be off for as long as that lasts.
                 self.senders.hurry(vm);
                 return Err(fault);
@@ -170,6 +172,25 @@ impl Failover {
         self.commit(vm, FailoverStep::Release { id: departure.id, point }).await?;
         let message = format!("{} is handed over to {} at point {}", primary.vm.name, primary.to, point.sequence);
         self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    fn backlog_of_running(&self, vm: VmId) -> Option<Refusal> {
+        self.senders.backlog(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running))
+    }
+
+    /// Waits some minutes for the parts of `vm`. Then the failover is taken back: nobody expects a shutdown days later.
+    async fn wait_for_backlog(&self, vm: VmId, departure: &Departure) -> Result<(), Refusal> {
+        let until = Instant::now() + Duration::from_millis(FAULT_MINUTES * self.node.config.testing.minute_ms());
+        while let Some(backlog) = self.backlog_of_running(vm)
+            && self.node.state().vm(vm).departure == Some(departure)
+        {
+            if Instant::now() >= until {
+                return self.give_up_departure(vm, departure, backlog).await;
+            }
+            self.fault(vm, Some(backlog));
+            sleep(CHECK_INTERVAL).await;
+        }
         Ok(())
     }
 

@@ -76,10 +76,12 @@ fn a_planned_failover_stops_no_vm_amid_parts() {
             assert_eq!(history.host_of_db(), 0);
             let status = history.world.call(0, "failover status db").await.stdout;
             assert!(status.contains("is still being sent"), "{status}");
+            let is_cancelled =
+                |history: &History| history.world.state(0).unwrap().vm(history.id(DB)).departure.is_none();
+            assert!(history.wait_until(2 * A_WHILE, is_cancelled).await);
+            assert_eq!(history.host_of_db(), 0);
             history.world.net.widen_all();
-            let has_moved =
-                |history: &History| history.hypervisors().running(history.id(DB)).iter().any(|host| *host > 0);
-            assert!(history.wait_until(4 * A_WHILE, has_moved).await);
+            history.expect(0, "failover planned db --yes --timeout 2m", 0).await;
         })
     });
 }
