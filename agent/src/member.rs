@@ -225,11 +225,15 @@ impl Membership {
         membership.be_found(&node, gossip, view);
         membership.run(confirmed.run(node.clone()));
         membership.hold_replicas(&node, membership.control.replicas.clone(), receiver);
-        membership.act(&node, membership.control.senders.clone().run());
-        membership.act(&node, membership.control.failover.clone().run());
-        membership.act(&node, crate::site::run(membership.control.clone()));
+        membership.protect_vms(&node);
         membership.listen(&node, &services);
         Ok(membership)
+    }
+
+    fn protect_vms(&self, node: &Node) {
+        self.act(node, self.control.senders.clone().run());
+        self.act(node, self.control.failover.clone().run());
+        self.act(node, crate::site::run(self.control.clone()));
     }
 
     fn hold_replicas(&self, node: &Node, replicas: Replicas, receiver: Receiver) {

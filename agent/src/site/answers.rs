@@ -171,8 +171,6 @@ pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<O
         SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         _ => return Err(unknown_request()),
     };
-    match change {
-        Some(change) => commit(node, change).await.map(|()| None),
-        None => Ok(None),
-    }
+    let Some(change) = change else { return Ok(None) };
+    commit(node, change).await.map(|()| None)
 }

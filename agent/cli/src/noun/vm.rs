@@ -276,17 +276,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
         }
         Verb::Pause { vm } => pause(&vm, session).await,
         Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication is resumed").await,
-        Verb::Resync { vm } => {
-            let done =
-                "both sides are compared now, and what differs is sent. `landfall vm list` shows when that is done";
-            change(session, Method::POST, &at(&vm, &["resync"]), done).await
-        }
+        Verb::Resync { vm } => resync(&vm, session).await,
         Verb::ResetStatistics { vm } => {
             change(session, Method::DELETE, &at(&vm, &["statistics"]), "the statistics are reset").await
         }
         Verb::Exports(given) => super::exports::run(given, session).await,
         Verb::Seed(verb) => super::seed::run(verb, session).await,
     }
+}
+
+async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+    let done = "both sides are compared now, and what differs is sent. `landfall vm list` shows when that is done";
+    change(session, Method::POST, &at(vm, &["resync"]), done).await
 }
 
 async fn set(vm: &VmSelector, request: VmSet, boot: BootSet, session: &mut Session<'_>) -> Result<(), Ended> {
