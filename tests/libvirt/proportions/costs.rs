@@ -1,7 +1,7 @@
 //! What a flow costs two hosts, as their kernels count it.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub struct Spent {
     pub root: u64,
     /// The same for the storage of replicas.
     pub storage: u64,
-    /// By the agent, and by QEMU on its behalf.
+    /// By the agent, and by the QEMU of each VM that runs. The helper that reads a VM which is off is not counted.
     pub read: u64,
     /// By the agent.
     pub written: u64,
@@ -34,8 +34,8 @@ fn counted(process: &str, counter: &str) -> u64 {
     counts.lines().find_map(|line| line.strip_prefix(counter)?.trim().parse().ok()).unwrap_or(0)
 }
 
-fn used(folder: &PathBuf) -> u64 {
-    let room = rustix::fs::statvfs(folder).unwrap();
+fn used(folder: impl AsRef<Path>) -> u64 {
+    let room = rustix::fs::statvfs(folder.as_ref()).unwrap();
     (room.f_blocks - room.f_bfree) * room.f_frsize
 }
 

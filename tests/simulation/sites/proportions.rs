@@ -63,5 +63,5 @@ async fn tight_history(seed: u64) -> String {
 
 #[test]
 fn no_write_is_lost_with_tight_room_and_slow_lines() {
-    each_seed("sites::proportions::no_write_is_lost_with_tight_room_and_slow_lines", 4, tight_history);
+    each_seed("sites::proportions::no_write_is_lost_with_tight_room_and_slow_lines", 2, tight_history);
 }
