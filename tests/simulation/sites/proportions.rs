@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use landfall_replica::image::room::STATE_BYTES;
 
-use super::{History, STEPS, live};
+use super::world::INTERVAL;
+use super::{History, STEPS, VMS, live};
 use crate::hypervisor::images::NOISE_EVERY;
 use crate::seeds::each_seed;
 
@@ -23,6 +24,15 @@ impl History {
 
     pub(super) fn data_dirs(&self) -> Vec<PathBuf> {
         self.hypervisors().hosts.iter().map(|host| host.root.join("data")).collect()
+    }
+
+    /// Change sets then overwrite that point, which no part may.
+    async fn keep_only_the_newest_point(&mut self) {
+        self.must(self.world.hosts_of(1)[0], "settings set rewind=off").await;
+        for vm in VMS {
+            self.must(0, &format!("vm set {vm} --recovery-points 0")).await;
+        }
+        self.pass(3 * INTERVAL).await;
     }
 
     fn draw_proportions(&self) {
@@ -49,7 +59,11 @@ impl History {
 }
 
 async fn tight_history(seed: u64) -> String {
-    live(History::drawn(seed).with_busy_guests(16), async |history| {
+    let is_hard = seed % 2 == 1;
+    live(History::drawn(seed).with_busy_guests(if is_hard { 3 } else { 16 }), async |history| {
+        if is_hard {
+            history.keep_only_the_newest_point().await;
+        }
         history.draw_proportions();
         for _ in 0..STEPS {
             history.step(History::anything_of_any_size).await;
