@@ -165,7 +165,7 @@ fn of_whole_sites() -> Vec<Found> {
         by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
         seeded("0..1", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("1..2", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
-        seeded("1..2", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        seeded("3..4", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
     ]
 }
 
