@@ -7,11 +7,12 @@ use landfall_store::State;
 
 /// A finding for each test that has run for a day, which has `day_ms`.
 pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
-    let old = state.tests.iter().filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);
+    let tests = state.failovers().filter_map(|record| Some((record.id, record.test?)));
+    let old = tests.filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);
     old.map(|(vm, test)| Finding {
         level: Level::Warning,
         code: "test_forgotten".to_owned(),
-        about: state.replicas.get(vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
+        about: state.replicas.get(&vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
         message: format!(
             "its test has run since {}, and keeps point {}: the replica takes more room each day",
             Utc(test.started_at),
