@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_api::shapes::readiness::{SiteOverview, Verdict};
-use landfall_api::shapes::run::{RunState, RunStatus};
+use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteProtected, SiteStatus};
 use landfall_proto::Refusal;
 use serde_json::Value;
@@ -87,7 +87,9 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     }
     until("the first copies", LONG, async || {
         let plan: RunStatus = scenario.quietly("r1", &["site", "drill", "--dry-run"]).await?;
-        plan.vms.iter().find(|vm| vm.point.is_none()).map_or(Ok(()), |vm| Err(vm.name.clone().into()))
+        // The plan names no point of a VM that has been off for a day, which lasts five minutes in the demo.
+        let waiting = plan.vms.iter().find(|vm| vm.point.is_none() && vm.result != RunResult::Off);
+        waiting.map_or(Ok(()), |vm| Err(vm.name.clone().into()))
     })
     .await?;
     scenario
