@@ -29,6 +29,8 @@ pub(super) async fn check(parts: &Parts, state: &State, plan: &mut RunPlan) {
     let local = census(&parts.node).await.local;
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
+        // A VM that has just failed over may be in no report yet.
+        let host = state.vm(vm).promotion.map(|promotion| promotion.holder).or(host);
         let host = host.filter(|host| *host == parts.node.me || state.level >= SINCE)?;
         ask_node(parts, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
     };

@@ -41,7 +41,11 @@ fn data_bytes(image: &Image) -> u64 {
 impl Failover {
     /// What `vm`, which is on this node, would take along to the site `to`, and the room that its leaving needs here.
     pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
-        let mut images = self.node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?.images;
+        let report = || self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica);
+        if report().is_none() {
+            self.node.vms.until_reported(vm, true).await;
+        }
+        let mut images = report().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?.images;
         let state = self.node.state();
         images.retain(|image| is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target));
         let this = self.clone();
