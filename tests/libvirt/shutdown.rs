@@ -10,10 +10,10 @@ use crate::stage::{LONG, MAIL, clusters, replicated};
 use crate::trap::{Trap, Victim};
 use crate::whole_site::{AGENT, until};
 
-/// A protected VM whose guest has an agent's channel, and ignores the request.
-fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster) -> (Machine<'a>, Oracle) {
+/// A protected VM with further `devices`, whose guest ignores the request.
+fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster, devices: &str) -> (Machine<'a>, Oracle) {
     let (machine, mut oracle) = (Machine::at(site, host, MAIL), Oracle::default());
-    machine.define(&[Disk::of("vda", &machine.image("vda", "4M"))], AGENT);
+    machine.define(&[Disk::of("vda", &machine.image("vda", "4M"))], devices);
     oracle.resize("vda", 4 * MIB);
     machine.start();
     replicated(r, p);
@@ -24,7 +24,7 @@ fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster) -> (Machin
 fn the_wait_for_a_shutdown_is_no_fault() {
     let Some(site) = site("the wait for a shutdown", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let ((_machine, _), p1) = (deaf_vm(&site, host, &r, &p), p.first());
+    let ((_machine, _), p1) = (deaf_vm(&site, host, &r, &p, ""), p.first());
     std::thread::scope(|scope| {
         let stop = scope.spawn(|| p1.call_within(LONG, ["vm", "stop", MAIL]));
         eventually(LONG, "a cycle to wait for the shutdown", || p1.log().contains("waits for its shutdown"));
@@ -40,7 +40,7 @@ fn the_wait_for_a_shutdown_is_no_fault() {
 fn no_cycle_meets_a_guest_that_shuts_down_and_a_failed_try_is_forgotten_once_it_is_off() {
     let Some(site) = site("a shutdown beside cycles", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let ((machine, mut oracle), p1) = (deaf_vm(&site, host, &r, &p), p.first());
+    let ((machine, mut oracle), p1) = (deaf_vm(&site, host, &r, &p, AGENT), p.first());
     let status = format!("failover status {MAIL}");
 
     let trap = Trap::set(host, "shutdown");

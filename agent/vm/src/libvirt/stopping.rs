@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
-use super::daemon::virsh::{ASK, CHANGE, MIGRATED};
+use super::daemon::virsh::{ASK, CHANGE, MIGRATED, Virsh};
 use super::domain::Domain;
 use super::host::{Host, field};
 use super::machine::Description;
@@ -106,6 +106,16 @@ async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
         return Ok(());
     }
     Ok(host.virsh.run_all(CHANGE, &commands).await.map(drop)?)
+}
+
+/// Ends the QEMU of `vm`, which has not answered, if its guest has powered off. QEMU 10.0 can hang for ever if it exits
+/// while it creates the scratch image of a job, and then nobody can start the VM.
+pub(super) async fn end_hung_exit(virsh: &Virsh, vm: VmId) {
+    let id = vm.to_string();
+    if virsh.run(ASK, &["domstate", &id]).await.is_ok_and(|state| state.trim() == "in shutdown") {
+        let failure = virsh.run(CHANGE, &["destroy", &id]).await.err();
+        tracing::warn!(%vm, ?failure, "QEMU hangs although its guest has powered off, and is ended");
+    }
 }
 
 /// What keeps this node's own VMs from a planned failover, as it was last found.

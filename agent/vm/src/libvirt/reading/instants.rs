@@ -104,13 +104,11 @@ impl Instants {
     }
 
     /// Keeps cycles off `vm` while it shuts down, for at most `hold`, until the result is thawed. That keeps the last
-    /// writes of raw disks. And if a guest with an agent ends during a job, libvirt stands still for 30 s.
+    /// writes of raw disks. And if a guest ends during a job, libvirt may stand still for 30 s, or QEMU may hang.
     pub(in crate::libvirt) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
         let known = self.catalog.get(vm).ok().filter(|known| known.domain.run.is_some())?;
         let in_memory = self.host.uses_monitor && known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
-        if !in_memory && !known.domain.has_agent {
-            return None;
-        }
+
         let id = FreezeId(self.host.numbers.next().ok()?);
         let compared = |refusal: &Refusal| {
             if in_memory {

@@ -21,6 +21,7 @@ use crate::libvirt::daemon::guard::{Armed, end_job, job_socket};
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host, XmlFile};
+use crate::libvirt::stopping::end_hung_exit;
 use crate::libvirt::tracking::checkpoints::{Script, redefinition, stale};
 use crate::libvirt::tracking::covered;
 use crate::libvirt::tracking::marks::{OURS, Recorded};
@@ -359,7 +360,11 @@ impl Plan<'_> {
         }
         let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
         let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
-        Ok(host.guard.awaited(&host.virsh).run(CHANGE, &command).await.map(drop)?)
+        let begun = host.guard.awaited(&host.virsh).run(CHANGE, &command).await;
+        if begun.as_ref().is_err_and(|failure| failure.trouble == Trouble::Silent) {
+            end_hung_exit(&host.virsh, vm).await;
+        }
+        Ok(begun.map(drop)?)
     }
 
     /// Whether the changes of a disk are known.
