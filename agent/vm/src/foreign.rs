@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use landfall_proto::{Class, Code, Refusal};
 
-use crate::processes::{Process, Processes, Shared};
+use crate::processes::{Process, Processes, Shared, read_start};
 
 /// A file, whatever it is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +86,7 @@ struct Writable {
 fn writable() -> std::io::Result<Arc<[Writable]>> {
     const ACCESS_MODE: u32 = 3;
     let read = |process: Process, entry: fs::DirEntry| {
-        let information = fs::read_to_string(entry.path()).ok()?;
+        let information = read_start(&entry.path()).ok()?;
         let field = |name: &str| information.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
         u32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & ACCESS_MODE != 0)?;
         Some(Writable {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -89,7 +90,7 @@ impl Processes {
 impl Process {
     /// The process with this number; `None` where there is none (any more).
     pub(crate) fn read(pid: i32) -> Option<Self> {
-        let stat = Stat::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
+        let stat = Stat::parse(&read_start(format!("/proc/{pid}/stat").as_ref()).ok()?)?;
         // A process whose first thread has ended is shown as a zombie though the others go on.
         let alive = !matches!(stat.state, 'Z' | 'X') || stat.threads > 1;
         Some(Self { pid, group: stat.group, session: stat.session, start: stat.start, alive })
@@ -98,7 +99,7 @@ impl Process {
     /// Whether every thread is stopped by a signal (or has ended): none is inside a system call.
     pub(crate) fn is_still(pid: i32) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
-        threads.flatten().all(|thread| match fs::read_to_string(thread.path().join("stat")) {
+        threads.flatten().all(|thread| match read_start(&thread.path().join("stat")) {
             Ok(text) => Stat::parse(&text).is_none_or(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X')),
             Err(_) => true,
         })
@@ -118,6 +119,13 @@ impl Process {
     }
 }
 
+/// The first KiB of a file in `/proc`. Those have no size, so `read_to_string` would take several calls for each.
+pub(crate) fn read_start(path: &Path) -> io::Result<String> {
+    let mut start = [0; 1024];
+    let length = fs::File::open(path)?.read(&mut start)?;
+    Ok(String::from_utf8_lossy(&start[..length]).into_owned())
+}
+
 /// What identifies this run of the machine: process numbers and start times of another run mean nothing.
 pub(crate) fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
@@ -134,7 +142,7 @@ struct Stat {
 impl Stat {
     /// The fields of proc_pid_stat(5) after the name, which alone may contain spaces and parentheses.
     fn parse(text: &str) -> Option<Self> {
-        let fields: Vec<&str> = text.rsplit_once(") ")?.1.split_ascii_whitespace().collect();
+        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().take(20).collect();
         Some(Self {
             state: fields.first()?.chars().next()?,
             group: fields.get(2)?.parse().ok()?,

@@ -125,7 +125,7 @@ fn read(file: &File, path: &Path, offset: u64, length: usize) -> Result<Vec<u8>,
 /// A table of big-endian words.
 pub(crate) fn words(file: &File, path: &Path, offset: u64, bytes: u64) -> Result<Vec<u64>, Refusal> {
     let table = read(file, path, offset, bytes as usize)?;
-    Ok(table.chunks_exact(8).map(|word| be64(word, 0)).collect())
+    Ok(table.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word)).collect())
 }
 
 /// Whether the file at `path` begins as a qcow2 image does. Blocks.
