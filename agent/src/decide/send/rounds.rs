@@ -32,6 +32,11 @@ fn largest(available: u64) -> u64 {
     available - available / 16
 }
 
+/// Whether a round of `bytes` is so much smaller than the one `before` that another is worth its time.
+pub fn shrinks(bytes: u64, before: u64) -> bool {
+    bytes < before - before / 4
+}
+
 /// With how large a spool an instant may become a point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closing {
@@ -90,21 +95,23 @@ impl Rounds {
 
     /// How the next instant may be closed.
     pub fn closing(&mut self, available: u64) -> Closing {
-        match self.last_above(3, 4) {
+        match self.last_unless(shrinks) {
             _ if std::mem::take(&mut self.has_failed) => Closing::Never,
             Some(last) if last.bytes <= largest(available) => Closing::Largest(largest(available)),
             _ => Closing::Within(share(available)),
         }
     }
 
-    /// The last round, if it had at least `parts` in `whole` of the bytes of the one before.
-    fn last_above(&self, parts: u64, whole: u64) -> Option<Round> {
-        self.last.filter(|last| self.before_last.is_some_and(|before| last.bytes * whole >= before.bytes * parts))
+    /// The last round, unless it `is_smaller` than the one before.
+    fn last_unless(&self, is_smaller: fn(u64, u64) -> bool) -> Option<Round> {
+        self.last.filter(|last| self.before_last.is_some_and(|before| !is_smaller(last.bytes, before.bytes)))
     }
 
     /// Why `vm` gets no point, if its rounds do not shrink.
     pub fn fault(&self, vm: VmId, available: u64) -> Option<Refusal> {
-        let last = self.last_above(19, 20).filter(|last| last.bytes > largest(available))?;
+        let last = self
+            .last_unless(|bytes, before| bytes < before - before / 20)
+            .filter(|last| last.bytes > largest(available))?;
         // A round sends what was written during the round before.
         let rate = |took: Duration| last.bytes as f64 * 8e-6 / took.as_secs_f64().max(0.001);
         let message = format!(

@@ -28,12 +28,12 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The replicas that have asked for merges. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Backlog {
+pub(super) struct MergeQueue {
     vms: Arc<Mutex<BTreeSet<VmId>>>,
     added: Arc<Notify>,
 }
 
-impl Backlog {
+impl MergeQueue {
     pub(super) fn add(&self, vm: VmId) {
         self.vms.lock().insert(vm);
         self.added.notify_one();
@@ -41,21 +41,21 @@ impl Backlog {
 }
 
 impl Replicas {
-    /// Gives each replica of the backlog its turn, one at a time. Never ends.
+    /// Gives each replica of the queue its turn, one at a time. Never ends.
     pub(super) async fn merge_all(&self) {
         let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
         let mut reported = BTreeSet::new();
         loop {
-            let added = std::mem::take(&mut *self.backlog.vms.lock());
+            let added = std::mem::take(&mut *self.merge_queue.vms.lock());
             for vm in added {
                 due.entry(vm).or_insert_with(Instant::now);
             }
             let Some((&vm, &at)) = due.iter().min_by_key(|(_, at)| **at) else {
-                self.backlog.added.notified().await;
+                self.merge_queue.added.notified().await;
                 continue;
             };
             if at > Instant::now() {
-                drop(tokio::time::timeout_at(at, self.backlog.added.notified()).await);
+                drop(tokio::time::timeout_at(at, self.merge_queue.added.notified()).await);
                 continue;
             }
             let left = self.merge_if_free(vm).await;

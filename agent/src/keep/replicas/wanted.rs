@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Replicas;
 use super::chosen::Chosen;
-use super::merging::{Backlog, SLICE_BYTES};
+use super::merging::{MergeQueue, SLICE_BYTES};
 use crate::decide::keep::{holds, reserve};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
@@ -31,7 +31,7 @@ pub(super) struct Committed {
     since: Instant,
     pulse: Pulse,
     chosen: Chosen,
-    backlog: Backlog,
+    merge_queue: MergeQueue,
     /// The newest point when the replica was opened. Until the state is known, any point up to it may be a kept one.
     pub(super) opened_with: OnceLock<u64>,
 }
@@ -47,7 +47,7 @@ impl Committed {
             since: node.since,
             pulse: replicas.pulse(vm),
             chosen: replicas.chosen.clone(),
-            backlog: replicas.backlog.clone(),
+            merge_queue: replicas.merge_queue.clone(),
             opened_with: OnceLock::new(),
         }
     }
@@ -87,7 +87,7 @@ impl Wants for Committed {
     }
 
     fn merge_later(&self) {
-        self.backlog.add(self.vm);
+        self.merge_queue.add(self.vm);
     }
 
     fn failover_reserve(&self, total: u64) -> u64 {

@@ -19,6 +19,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::{NOTE, Seed, SeedDisk, image_path};
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
+use crate::decide::send::rounds::shrinks;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::exports::Export;
@@ -116,13 +117,13 @@ async fn last_instant(
         let shown = instant.clone();
         let changes = on_disk(writing, move |writing| writing.changes(&shown)).await?;
         let bytes: u64 = changes.iter().flatten().map(|range| range.end - range.start).sum();
-        if since.is_none() || bytes <= CLOSING_BYTES || bytes > before - before / 4 {
+        if since.is_none() || bytes <= CLOSING_BYTES || !shrinks(bytes, before) {
             return Ok((standstill, instant));
         }
         tracing::info!(%vm, bytes, "the seed catches up with what the VM has written");
         before = bytes;
         since = Some(end_marked(node, standstill, keep).await?);
-        on_disk(writing, move |writing| writing.catch_up(&changes).inspect_err(|_| writing.clear())).await?;
+        on_disk(writing, move |writing| writing.catch_up(&changes)).await?;
     }
 }
 
