@@ -64,10 +64,10 @@ impl<'a> Guest<'a> {
         self.virsh(&["attach-disk", &self.machine.name, path(&file), "vdb", "--subdriver", "qcow2", "--persistent"]);
     }
 
-    /// Enlarges the second disk.
-    pub fn grow(&mut self, mibs: u64) {
-        self.disks.get_mut("vdb").unwrap().resize((mibs << 20) as usize, 0);
-        self.virsh(&["blockresize", &self.machine.name, "vdb", &format!("{mibs}M")]);
+    /// Enlarges the disk `target`.
+    pub fn grow(&mut self, target: &str, mibs: u64) {
+        self.disks.get_mut(target).unwrap().resize((mibs << 20) as usize, 0);
+        self.virsh(&["blockresize", &self.machine.name, target, &format!("{mibs}M")]);
     }
 
     /// libvirt refuses these while the job of a cycle is open.

@@ -120,6 +120,14 @@ impl Story<'_> {
         }
     }
 
+    fn pause_amid_a_night(&mut self) {
+        self.write_unsent(NIGHT);
+        self.home.node.cli(["settings", "set", "bandwidth_limit=30"]);
+        self.type_for_each("vm resume VM");
+        self.until_shown("image", "half of a night", |shown| shown["copy"]["done_bytes"].as_u64() > Some(NIGHT << 19));
+        self.type_for_each("vm pause VM");
+    }
+
     fn at_home(&mut self, data: u64) {
         let enable = format!("vm enable VM --to {R_CAP} --recovery-points 1");
         self.measure("first copy", 2 * data, 0, |story| story.type_for_each(&enable));
@@ -132,11 +140,7 @@ impl Story<'_> {
         self.write_unsent(NIGHT);
         self.measure("busy night", 2 * NIGHT, 0, |story| story.type_for_each("vm resume VM"));
 
-        self.write_unsent(NIGHT);
-        self.home.node.cli(["settings", "set", "bandwidth_limit=30"]);
-        self.type_for_each("vm resume VM");
-        self.until_shown("image", "half of a night", |shown| shown["copy"]["done_bytes"].as_u64() > Some(NIGHT << 19));
-        self.type_for_each("vm pause VM");
+        self.pause_amid_a_night();
         for node in [self.home.node, self.away.node] {
             node.kill_agent();
             node.start();
@@ -146,7 +150,7 @@ impl Story<'_> {
         self.measure("rest of a night, after kills", NIGHT + ROOM / 2, 0, |story| story.type_for_each("vm resume VM"));
 
         self.measure("added disk", NIGHT, 0, |story| story.guests[1].attach(NIGHT));
-        self.measure("grown disk", 0, NIGHT, |story| story.guests[1].grow(2 * NIGHT));
+        self.measure("grown disk", 0, NIGHT, |story| story.guests[1].grow("vdb", 2 * NIGHT));
     }
 
     /// All that the move sends is sent while the VMs are off.
@@ -171,7 +175,7 @@ impl Story<'_> {
     }
 }
 
-fn costs_with(data: u64) -> Option<Vec<Cost>> {
+fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> {
     let site = crate::site(TEST, &["p1", "r1"])?;
     let volume = Volume::new(TEST, data << 20)?;
     let [home, away] = site.hosts() else { panic!("two hosts") };
@@ -185,8 +189,7 @@ fn costs_with(data: u64) -> Option<Vec<Cost>> {
     let home = Metered { host: home, node: p.first() };
     let mut story = Story { home, away: Metered { host: away, node: r.first() }, guests, costs: Vec::new() };
     println!("each VM has {data} MiB");
-    story.at_home(data);
-    story.move_away(data);
+    flows(&mut story);
     for guest in &story.guests {
         let folder = r.folder().join(&guest.machine.name);
         r.first().cli(["point", "export", &guest.machine.name, path(&folder)]);
@@ -197,7 +200,11 @@ fn costs_with(data: u64) -> Option<Vec<Cost>> {
 
 /// The bounds do not name the size of a VM, unless the flow has to read all of it.
 fn holds_r20(data: u64) {
-    for cost in costs_with(data).unwrap_or_default() {
+    let costs = costs_of(data, |story| {
+        story.at_home(data);
+        story.move_away(data);
+    });
+    for cost in costs.unwrap_or_default() {
         let Cost { flow, changed, compared, home, away, sent } = cost;
         let within =
             |what: &str, mibs: u64, most: u64| assert!(mibs <= most, "{flow}: {what} {mibs} MiB, more than {most}");
@@ -221,4 +228,22 @@ fn cost_follows_the_change() {
 #[test]
 fn four_times_the_data_costs_no_more() {
     holds_r20(4 * DATA);
+}
+
+#[test]
+fn a_disk_that_grows_amid_parts_can_be_restored_to_an_earlier_point() {
+    costs_of(DATA, |story| {
+        let home = story.home.node;
+        story.type_for_each(&format!("vm enable VM --to {R_CAP} --recovery-points 1"));
+        story.arrives("the first copy");
+        let point = home.cli(["point", "create", "image", "--label", "before"])["point"].to_string();
+        story.pause_amid_a_night();
+        story.guests[1].grow("vda", 2 * DATA);
+        home.cli(["settings", "set", "bandwidth_limit=200"]);
+        story.type_for_each("vm resume VM");
+        story.arrives("the growth");
+        story.outlive_points();
+        let plan = home.call(["vm", "restore", "image", "--point", &point, "--dry-run"]);
+        assert_eq!(plan.code, Some(0), "{plan}");
+    });
 }
