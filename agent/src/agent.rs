@@ -36,6 +36,7 @@ use crate::cluster::owner;
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::mismatched;
 use crate::node::vm_side::VmSide;
+use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use landfall_api::events::Events;
 use landfall_vm::config::{NodeConfig, NodeFile};
@@ -66,6 +67,7 @@ struct Inner {
     calls: Calls,
     vms: VmSide,
     events: Events,
+    supervisor: Supervisor,
     membership: watch::Sender<Option<Arc<Membership>>>,
     /// Held while the node becomes a member: one init or join at a time.
     enrolling: Mutex<()>,
@@ -110,6 +112,7 @@ impl Agent {
             work_dir,
             vms: VmSide::new(service, Arc::clone(&clock)).with_steps(steps),
             events: Events::new(clock),
+            supervisor: Supervisor::default(),
             seams,
             identity_files,
             key: ArcSwap::new(key),
@@ -157,7 +160,11 @@ impl Agent {
         &self.inner.events
     }
 
-    /// Why this agent cannot go on, once that is so: its store has failed. The program should end then.
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        &self.inner.supervisor
+    }
+
+    /// Why this agent cannot go on, once its store, consensus or lease has failed. The program should end then.
     pub async fn broken(&self) -> Refusal {
         let mut membership = self.inner.membership.subscribe();
         loop {
@@ -172,20 +179,6 @@ impl Agent {
                 changed = membership.changed() => if changed.is_err() { std::future::pending::<()>().await },
             }
         }
-    }
-
-    /// The name that a cluster founded here is replicated to: the CAP that was asked for, or this node's own name,
-    /// which is what a standalone server is known by.
-    pub(crate) fn connection_point(&self, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
-        cap.or_else(|| self.inner.config.fqdn.clone()).ok_or_else(|| {
-            let node = &self.inner.config.node;
-            Refusal::new(Class::Usage, "no_connection_point", format!("no CAP is given, and {node}'s file has no fqdn"))
-                .field("cap")
-                .remedy(format!(
-                    "give the site's CAP, such as --cap r-broker-cap.contoso.com; for a standalone server, set \
-                     fqdn = \"{node}.contoso.com\" in its file and restart its agent"
-                ))
-        })
     }
 
     /// Founds a cluster with this node as its only member. The CAP has an address of its own if `address` has one, on
@@ -351,6 +344,7 @@ impl Agent {
             calls: inner.calls.clone(),
             trust: inner.trust.clone(),
             vms: inner.vms.clone(),
+            supervisor: inner.supervisor.clone(),
             events: inner.events.clone(),
             kv,
             hosts: Arc::clone(&inner.seams.hosts),

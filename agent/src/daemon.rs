@@ -74,14 +74,20 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
     let agent = Agent::start_from(loaded, Seams::machine(), service).await?;
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
     let operations = operations::of(&agent);
-    tokio::spawn(systemd::report(operations.clone()));
+    let supervisor = agent.supervisor();
+    tokio::spawn(
+        supervisor.supervise("systemd", &operations, |operations| async { _ = systemd::report(operations).await }),
+    );
     tokio::spawn(operations::watch(agent.clone()));
     if let Some(address) = metrics {
-        tokio::spawn(serve_metrics(address, operations.clone()));
+        tokio::spawn(
+            supervisor.supervise("metrics", &operations, move |operations| serve_metrics(address, operations)),
+        );
     }
-    let keeping = vm_path
-        .filter(|_| starts_service)
-        .map(|path| tokio::spawn(keep_vm_service(agent.clone(), Spawn::own(&file, &path))));
+    let keeping = vm_path.filter(|_| starts_service).map(|path| {
+        let keep = move |agent| keep_vm_service(agent, Spawn::own(&file, &path));
+        tokio::spawn(supervisor.supervise("vm-service", &agent, keep))
+    });
     let mut broken = None;
     let ended = async {
         tokio::select! {

@@ -5,7 +5,6 @@
 //! leader. A primary's session and a Locate are answered before that.
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,10 +38,9 @@ use crate::cluster::owner::flapping;
 use crate::cluster::owner::levels;
 use crate::cluster::owner::loss;
 use crate::decide::cluster::node_loss::DownSince;
-use crate::decide::cluster::twins::Twin;
 use crate::failover::Failover;
 use crate::failover::two_versions::rights;
-use crate::gossip::{GossipInbox, View};
+use crate::gossip::GossipInbox;
 use crate::keep::copies;
 use crate::keep::receive::Receiver;
 use crate::keep::replicas::Replicas;
@@ -58,6 +56,7 @@ use crate::node::placements::Placements;
 use crate::node::propose::Proposer;
 use crate::node::tasks::TaskSet;
 use crate::node::vm_side::VmSide;
+use crate::node::workers::Supervisor;
 use crate::send::senders::Senders;
 use crate::serve::{self, Services};
 use crate::vms::parts::Parts;
@@ -84,6 +83,8 @@ pub struct MemberSetup {
     pub vms: VmSide,
     /// What happened lately.
     pub events: Events,
+    /// What restarts its workers.
+    pub supervisor: Supervisor,
     /// The consensus store.
     pub kv: Arc<dyn Kv>,
     /// The interfaces that the CAP's address is held on.
@@ -161,7 +162,6 @@ impl Membership {
     pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
         // Before consensus begins: a left-over address is gone before this node votes again.
         let cap_address = setup.cap_address(&enrolment.found).await?;
-        let external = setup.external.clone();
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
         let remembered = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
@@ -182,7 +182,7 @@ impl Membership {
             me,
             name: enrolment.node.clone(),
             config,
-            external,
+            external: setup.external,
             outside,
             gate: Gate::new(new, &consensus),
             consensus,
@@ -205,6 +205,7 @@ impl Membership {
             runs: Arc::default(),
             exports: Default::default(),
             tasks: tasks.tasks(),
+            supervisor: setup.supervisor,
             since: Instant::now(),
         };
         renewal::know_the_time(&node);
@@ -215,83 +216,46 @@ impl Membership {
         let receiver = Receiver::new(node.clone(), control.replicas.clone(), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
         let services = services_of(control, &gossip, &receiver, &identity_files);
-        membership.run(renewal::run(node.clone(), identity_files.clone()));
-        membership.run(trust_view::follow_lists(node.clone(), wire, identity_files));
-        membership.run(found(node.clone(), membership.enrolment.found.clone(), remembered.clone()));
-        membership.run(rollback::ask_after_start(node.clone(), remembered));
-        membership.run(watch_disk(node.clone(), health, membership.broken.clone()));
-        membership.own(&node, down);
-        membership.watch_callers(&node, twins);
-        membership.be_found(&node, gossip, view);
-        membership.run(confirmed.run(node.clone()));
-        membership.hold_replicas(&node, membership.control.replicas.clone(), receiver);
-        membership.protect_vms(&node);
-        membership.listen(&node, &services);
+        membership.start_vital_workers(health);
+        membership.keep_membership(wire, remembered);
+        own(&node, down);
+        twins::start(&node, twins);
+        node.start_loop("gossip", &node, move |node| gossiping::run(node, gossip.clone(), view.clone()));
+        confirmed.start(&node);
+        node.start_loop("zeroes", &node, crate::node::zeroes::keep);
+        node.tasks.spawn(act_once_caught_up(membership.control.clone(), receiver));
+        listen(&node, &services);
         Ok(membership)
     }
 
-    fn protect_vms(&self, node: &Node) {
-        self.act(node, self.control.senders.clone().run());
-        self.act(node, self.control.failover.clone().run());
-        self.act(node, crate::site::run(self.control.clone()));
-    }
-
-    fn hold_replicas(&self, node: &Node, replicas: Replicas, receiver: Receiver) {
-        self.run(crate::node::zeroes::keep(node.clone()));
-        self.act(node, replicas.clone().run());
-        self.act(node, transfer::run(node.clone(), replicas.clone()));
-        self.act(node, receiver.reconcile_held());
-        self.act(node, leftovers::run(node.clone(), replicas));
-    }
-
-    fn listen(&self, node: &Node, services: &Arc<Services>) {
-        for alpn in [Alpn::Control, Alpn::Data] {
-            self.run(serve::accept(node.calls.endpoint(alpn).clone(), Arc::clone(services)));
-        }
-    }
-
-    /// Runs what belongs to owning the CAP, and to standing for it.
-    fn own(&self, node: &Node, down: watch::Sender<DownSince>) {
-        self.run(node.owner.clone().run());
-        self.run(owner::stand_when_due(node.clone()));
-        self.run(owner::hold_address(node.clone()));
-        self.run(group::keep_in_step(node.clone()));
-        self.run(loss::watch_over(node.clone(), down));
-        self.run(peers::keep_fresh(node.clone()));
-        self.run(rotation::end_when_followed(node.clone()));
-        self.run(farewells::notify_peers(node.clone()));
-        self.run(levels::raise(node.clone()));
-        self.run(copies::owner::reconcile(node.clone()));
-        self.run(draining::empty_drained(node.clone()));
-        self.run(rights::reconcile(node.clone()));
-    }
-
-    /// Runs what announces where this node is, and how it is.
-    fn be_found(&self, node: &Node, gossip: GossipInbox, view: watch::Sender<Arc<View>>) {
-        self.run(readdressing::run(node.clone()));
-        self.run(gossiping::run(node.clone(), gossip, view));
-    }
-
-    /// Runs what watches over those who call.
-    fn watch_callers(&self, node: &Node, twins: watch::Sender<Vec<Twin>>) {
-        self.run(twins::watch_over(node.clone(), twins));
-        self.run(flapping::watch_over(node.clone()));
-        self.run(turned_away(node.clone(), Alpn::Control));
-        self.run(turned_away(node.clone(), Alpn::Data));
-    }
-
-    fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.control.node.tasks.spawn(task);
-    }
-
-    /// Runs a task that acts on the committed state, once that is as new as when this node stopped. An operator's pause
-    /// or a replica's move may be in the last entries of the log, which count only once a leader has committed them.
-    fn act(&self, node: &Node, task: impl Future<Output = ()> + Send + 'static) {
-        let consensus = node.consensus.clone();
-        self.run(async move {
-            consensus.caught_up().await;
-            task.await;
+    /// The lease and the consensus are never restarted within the process: nobody knows what they had promised.
+    fn start_vital_workers(&self, health: watch::Receiver<Health>) {
+        let node = &self.control.node;
+        let broken = self.broken.clone();
+        let lease = Supervisor::run_once("lease", Box::pin(node.owner.clone().run()));
+        node.tasks.spawn(async move {
+            if let Err(panic) = lease.await {
+                broken.send_replace(Some(cannot_go_on("lease", &panic.message)));
+            }
         });
+        let broken = self.broken.clone();
+        node.start_loop("store", node, move |node| watch_store(node, health.clone(), broken.clone()));
+    }
+
+    /// Starts what keeps this node known and trusted. It had the member list `remembered` at its start.
+    fn keep_membership(&self, wire: RaftWire, remembered: MemberList) {
+        let Parts { node, identity_files, .. } = &self.control;
+        let files = identity_files.clone();
+        node.start_loop("certificate", node, move |node| renewal::run(node, files.clone()));
+        let files = identity_files.clone();
+        node.start_loop("trust", node, move |node| trust_view::follow_lists(node, wire.clone(), files.clone()));
+        // A founder that has had other members may have lost its log, and would found a second cluster.
+        if node.me == Found::FOUNDER && remembered.members.iter().all(|member| member.id == node.me) {
+            let command = self.enrolment.found.clone();
+            node.start_loop("founding", node, move |node| found(node, command.clone()));
+        }
+        node.start_loop("rollback-check", node, move |node| rollback::ask_after_start(node, remembered.clone()));
+        readdressing::start(node);
     }
 
     /// Why this node cannot go on being a member; pending as long as it can.
@@ -343,12 +307,52 @@ impl Membership {
     }
 }
 
-/// Ensures at the founder that the cluster's first command is committed, also after a crash. Only if it never had other
-/// members: otherwise its log may be lost, and it would found a second cluster.
-async fn found(node: Node, found: Found, remembered: MemberList) {
-    if node.me != Found::FOUNDER || remembered.members.iter().any(|member| member.id != node.me) {
-        return;
+/// Starts what belongs to owning the CAP, and to standing for it.
+fn own(node: &Node, down: watch::Sender<DownSince>) {
+    node.start_loop("elections", node, owner::stand_when_due);
+    owner::hold_address(node);
+    group::start(node);
+    node.start_loop("lost-hosts", node, move |node| loss::watch_over(node, down.clone()));
+    peers::start(node);
+    rotation::start(node);
+    farewells::start(node);
+    levels::start(node);
+    copies::owner::start(node);
+    draining::start(node);
+    rights::start(node);
+    flapping::start(node);
+}
+
+/// Starts what acts on the committed state, once that is as new as when this node stopped. An operator's pause or a
+/// replica's move may be in the last entries of the log, which count only once a leader has committed them.
+async fn act_once_caught_up(parts: Parts, receiver: Receiver) {
+    let Parts { node, replicas, senders, failover, .. } = &parts;
+    node.consensus.caught_up().await;
+    replicas.start_workers();
+    node.tasks.spawn(transfer::start(replicas.clone()));
+    receiver.start_worker();
+    leftovers::start(replicas);
+    senders.start_workers();
+    failover.start_workers();
+    crate::site::start_workers(parts).await;
+}
+
+fn listen(node: &Node, services: &Arc<Services>) {
+    for (name, alpn) in [("control-port", Alpn::Control), ("data-port", Alpn::Data)] {
+        node.start_loop(name, services, move |services| async move {
+            let node = services.parts.node.clone();
+            tokio::join!(serve::accept(node.calls.endpoint(alpn).clone(), services), turned_away(node, alpn));
+        });
     }
+}
+
+fn cannot_go_on(part: &str, why: &str) -> Refusal {
+    Refusal::new(Class::Failed, "internal", format!("the agent ends, because its {part} has failed: {why}"))
+        .remedy("start it again, as systemd does, and report this with its log; the VMs keep running")
+}
+
+/// Ensures at the founder that the cluster's first command is committed, also after a crash.
+async fn found(node: Node, found: Found) {
     while node.state().found.is_none() {
         if node.consensus.status().last_log.is_none()
             && let Err(error) = node.consensus.found(BTreeSet::from([node.me])).await
@@ -368,9 +372,19 @@ async fn found(node: Node, found: Found, remembered: MemberList) {
 }
 
 /// After one failed sync the node must not vote or own: what it would promise might not last (R8).
-async fn watch_disk(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
-    let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
-    let Ok(failed) = failed.map(|health| format!("{:?}", *health)) else { return };
+async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
+    let poisoned = async {
+        let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
+        failed.map(|health| format!("{:?}", *health))
+    };
+    let failed = tokio::select! {
+        biased;
+        Ok(failed) = poisoned => failed,
+        why = node.consensus.died() => {
+            broken.send_replace(Some(cannot_go_on("consensus", &why)));
+            return;
+        }
+    };
     let message = format!("this host's store failed, so the host no longer votes ({failed})");
     node.events.record(Happening::critical("store_failed", message.clone()).node(&node.name));
     node.consensus.set_heartbeats(false);

@@ -265,5 +265,18 @@ fn chosen() -> Option<Bug> {
     Some(bug)
 }
 
+/// Panics at the first start of `worker`, if `LANDFALL_PLANTED_PANIC` is its name, or is `!` and another name.
+#[doc(hidden)]
+pub fn panic_in(worker: &'static str) {
+    static STARTED: parking_lot::Mutex<Vec<&str>> = parking_lot::Mutex::new(Vec::new());
+    let is_meant = |wanted: String| wanted.strip_prefix('!').map_or(wanted == worker, |spared| spared != worker);
+    if cfg!(feature = "planted") && std::env::var("LANDFALL_PLANTED_PANIC").is_ok_and(is_meant) {
+        let mut started = STARTED.lock();
+        let is_restart = started.contains(&worker);
+        started.push(worker);
+        assert!(is_restart, "planted in {worker}");
+    }
+}
+
 /// The variable that names the bug.
 pub const VARIABLE: &str = "LANDFALL_PLANTED";

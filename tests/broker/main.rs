@@ -44,3 +44,4 @@ mod storeless;
 mod storing;
 mod succession;
 mod trusting;
+mod workers;

@@ -56,6 +56,7 @@ use tokio::sync::Semaphore;
 
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
+use crate::node::workers::Wake;
 use crate::send::senders::Senders;
 
 /// How often work is checked although no change was reported.
@@ -93,7 +94,7 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Nothing is done yet; [`Failover::run`] does it.
+    /// Nothing is done yet; [`Failover::start_workers`] does it.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         Self {
             node,
@@ -113,51 +114,42 @@ impl Failover {
         }
     }
 
-    /// Does what is to be done, until the task is dropped.
-    pub async fn run(self) {
+    /// Starts all its workers.
+    pub fn start_workers(&self) {
         if self.node.vms.service().is_err() {
             // A witness has no VM and keeps none.
-            std::future::pending::<()>().await;
+            return;
         }
-        tokio::select! {
-            () = self.end_old_tests() => {}
-            () = self.look_for_obstacles() => {}
-            () = self.sweep_folders() => {}
-            () = self.watch_bars() => {}
-            () = self.watch_points() => {}
-            () = self.bar_replicas() => {}
-            () = self.keep_forked() => {}
-            () = two_versions::old_copies::notify(&self.node) => {}
-            () = self.reconcile() => {}
-        }
+        self.node.start_loop("old-tests", self, |this| async move { this.end_old_tests().await });
+        self.start_finding_obstacles();
+        self.start_sweeping();
+        self.start_watching_bars();
+        self.start_watching_points();
+        self.start_barring_replicas();
+        self.start_forking();
+        two_versions::old_copies::start(&self.node);
+        self.node
+            .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
     }
 
     async fn reconcile(&self) {
-        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
-        let mut state = self.node.consensus.watch_state();
-        loop {
-            tokio::select! {
-                _ = rhythm.tick() => {}
-                changed = state.changed() => if changed.is_err() { return },
-            }
-            let now = self.node.state();
-            self.reconcile_locks(&now);
-            self.reconcile_strays(&now);
-            let tests = self.reconcile_runs(&now);
-            self.reconcile_kept(&now);
-            self.reconcile_departures(&now);
-            self.reconcile_reversals(&now);
-            self.reconcile_returns(&now);
-            self.reconcile_homecomings(&now);
-            self.test_networks.retain(&now);
-            self.reconcile_divergences(&now);
-            self.reconcile_given_up(&now);
-            self.reconcile_restores(&now);
-            self.reconcile_debts(&now);
-            // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
-            self.bring_all_up(tests);
-            self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover() || now.site.restore_of(*vm).is_some());
-        }
+        let now = self.node.state();
+        self.reconcile_locks(&now);
+        self.reconcile_strays(&now);
+        let tests = self.reconcile_runs(&now);
+        self.reconcile_kept(&now);
+        self.reconcile_departures(&now);
+        self.reconcile_reversals(&now);
+        self.reconcile_returns(&now);
+        self.reconcile_homecomings(&now);
+        self.test_networks.retain(&now);
+        self.reconcile_divergences(&now);
+        self.reconcile_given_up(&now);
+        self.reconcile_restores(&now);
+        self.reconcile_debts(&now);
+        // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
+        self.bring_all_up(tests);
+        self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover() || now.site.restore_of(*vm).is_some());
     }
 
     /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.

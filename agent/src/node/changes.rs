@@ -25,20 +25,26 @@ pub struct Changes {
     seen: Arc<State>,
     state: watch::Receiver<Arc<State>>,
     reported: watch::Receiver<Arc<Reported>>,
+    follows_reports: bool,
 }
 
 impl Changes {
     /// The changes at `node`, with a timeout of `every`.
     pub fn at(node: &Node, every: Duration) -> Self {
         let (look, reported) = (node.rhythm(every), node.vms.watch());
-        Self { look, seen: Arc::default(), state: node.consensus.watch_state(), reported }
+        Self { look, seen: Arc::default(), state: node.consensus.watch_state(), reported, follows_reports: true }
+    }
+
+    /// The same, except for the reports of the VM service.
+    pub fn without_reports(self) -> Self {
+        Self { follows_reports: false, ..self }
     }
 
     /// Waits for the next one; `None` if nothing can change any more, since the node is being stopped.
     pub async fn next(&mut self) -> Option<Changed> {
         tokio::select! {
             _ = self.look.tick() => Some(Changed::Anything),
-            changed = self.reported.changed() => changed.ok().map(|()| Changed::Anything),
+            changed = self.reported.changed(), if self.follows_reports => changed.ok().map(|()| Changed::Anything),
             changed = self.state.changed() => {
                 changed.ok()?;
                 let now = Arc::clone(&self.state.borrow_and_update());

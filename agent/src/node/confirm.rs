@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::node::Node;
 use crate::node::question;
+use crate::node::workers::Wake;
 
 /// How long the owner may take to answer.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(1);
@@ -52,14 +53,15 @@ impl Confirmed {
     }
 
     /// Confirms twice a lease, for as long as this node receives a replica.
-    pub async fn run(self, node: Node) {
-        let mut rhythm = node.rhythm(self.lease / 2);
-        loop {
-            rhythm.tick().await;
-            let holds = node.state().replicas.values().any(|replica| replica.receiver() == node.me);
-            if holds {
-                self.renew(&node).await;
-            }
+    pub fn start(self, node: &Node) {
+        node.start_worker("confirming", Wake::every(self.lease / 2), node, move |node, ()| {
+            Box::pin(self.clone().renew_if_needed(node))
+        });
+    }
+
+    async fn renew_if_needed(self, node: &Node) {
+        if node.state().replicas.values().any(|replica| replica.receiver() == node.me) {
+            self.renew(node).await;
         }
     }
 }

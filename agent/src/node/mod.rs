@@ -33,6 +33,7 @@ pub mod vm_list;
 pub mod vm_side;
 pub mod watched;
 pub(crate) mod work_dir;
+pub mod workers;
 pub mod zeroes;
 
 use std::collections::BTreeMap;
@@ -126,6 +127,8 @@ pub struct Node {
     pub exports: exports::Exports,
     /// Its background tasks. They end when this node leaves the cluster or begins anew.
     pub tasks: Tasks,
+    /// What restarts its workers, and knows their health.
+    pub supervisor: workers::Supervisor,
     /// When it started; its periodic ticks count from then.
     pub since: Instant,
 }

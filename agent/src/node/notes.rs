@@ -1,4 +1,4 @@
-//! What the VM service of one member notes.
+//! What one member notes of its VMs and its workers.
 
 use std::time::Duration;
 
@@ -11,10 +11,16 @@ use super::{Node, question};
 /// The notes of `member` on `vm`, or its findings if no VM is given. Empty if it is gone or does not answer in time.
 pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
     if member == node.me {
-        return timeout(deadline, node.vms.notes(vm)).await.unwrap_or_default();
+        return timeout(deadline, here(node, vm)).await.unwrap_or_default();
     }
     if node.view.borrow().get(&member).is_some_and(|seen| !seen.live) {
         return Vec::new();
     }
     question::notes(vm).answer_of(node, member, deadline).await.unwrap_or_default()
+}
+
+/// The same of this node.
+pub async fn here(node: &Node, vm: Option<VmId>) -> Vec<Note> {
+    let of_workers = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
+    [of_workers, node.vms.notes(vm).await].concat()
 }

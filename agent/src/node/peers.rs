@@ -25,6 +25,7 @@ use crate::node::question;
 use crate::node::question::{Question, Reply};
 use crate::node::reach;
 use crate::node::targets::peer_targets;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often member lists are exchanged with a peer although nothing changed: hourly.
@@ -132,38 +133,40 @@ pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
     list
 }
 
-/// Sends this cluster's list to every peer when it has changed, and hourly. Only the owner does.
-pub async fn keep_fresh(node: Node) {
-    let mut sent: BTreeMap<Fqdn, ((Position, Position, Level), Time)> = BTreeMap::new();
-    let mut silence = Silence::default();
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            sent.clear();
-            node.owning().await;
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    sent: BTreeMap<Fqdn, ((Position, Position, Level), Time)>,
+    silence: Silence,
+}
+
+/// Has the owner send this cluster's list to every peer when it has changed, and hourly.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).per_tenure();
+    node.start_worker("member-lists", wake, node, |node, memory| Box::pin(keep_fresh(node, memory)));
+}
+
+async fn keep_fresh(node: &Node, memory: &mut Memory) {
+    let Memory { sent, silence } = memory;
+    let state = node.state();
+    sent.retain(|cap, _| state.peers.contains(cap));
+    for (cap, peer) in state.peers.iter() {
+        let now = node.outside.clock.now();
+        // The list is cut to the peer's level, so it is sent again once its answer has shown a higher one.
+        let news = (state.members_changed, state.ca.line.changed, peer.list.level.0);
+        let fresh = sent.get(cap).is_some_and(|(told, at)| *told == news && now.since(*at) < REFRESH_INTERVAL);
+        let waited_for = state.waits_for_peer(cap);
+        // A list that no longer counts is requested until it arrives, whatever came before.
+        let believed = !peer_list::is_old(peer, node.outside.clock.wall());
+        if fresh && believed && !waited_for {
             continue;
         }
-        let state = node.state();
-        sent.retain(|cap, _| state.peers.contains(cap));
-        for (cap, peer) in state.peers.iter() {
-            let now = node.outside.clock.now();
-            // The list is cut to the peer's level, so it is sent again once its answer has shown a higher one.
-            let news = (state.members_changed, state.ca.line.changed, peer.list.level.0);
-            let fresh = sent.get(cap).is_some_and(|(told, at)| *told == news && now.since(*at) < REFRESH_INTERVAL);
-            let waited_for = state.waits_for_peer(cap);
-            // A list that no longer counts is requested until it arrives, whatever came before.
-            let believed = !peer_list::is_old(peer, node.outside.clock.wall());
-            if fresh && believed && !waited_for {
-                continue;
+        match tell(node, peer).await {
+            Ok(()) => {
+                silence.0.remove(cap);
+                sent.insert(cap.clone(), (news, now));
             }
-            match tell(&node, peer).await {
-                Ok(()) => {
-                    silence.0.remove(cap);
-                    sent.insert(cap.clone(), (news, now));
-                }
-                Err(refusal) => silence.report(&node, cap, &refusal),
-            }
+            Err(refusal) => silence.report(node, cap, &refusal),
         }
     }
 }

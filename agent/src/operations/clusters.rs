@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use landfall_proto::id::Fqdn;
 use landfall_proto::id::{MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::model::{CapAddress, Command, HostAddress, IpAddr, Member, TicketKind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
+use landfall_vm::config::NodeConfig;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{cap_address, rotating};
@@ -350,4 +352,18 @@ pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal>
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// The name that a cluster founded here is replicated to: the CAP that was asked for, or this node's own name,
+/// which is what a standalone server is known by.
+pub(super) fn connection_point(config: &NodeConfig, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
+    cap.or_else(|| config.fqdn.clone()).ok_or_else(|| {
+        let node = &config.node;
+        Refusal::new(Class::Usage, "no_connection_point", format!("no CAP is given, and {node}'s file has no fqdn"))
+            .field("cap")
+            .remedy(format!(
+                "give the site's CAP, such as --cap r-broker-cap.contoso.com; for a standalone server, set \
+                 fqdn = \"{node}.contoso.com\" in its file and restart its agent"
+            ))
+    })
 }

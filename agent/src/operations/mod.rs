@@ -80,9 +80,8 @@ impl Agent {
     /// Keeps names beside the replicas' files, and measures those, for as long as the present membership lasts.
     fn name_replicas(&self) {
         if let Some(membership) = self.membership() {
-            let Parts { node, replicas, .. } = membership.control.clone();
-            node.tasks.clone().spawn(files::measure(node.clone(), replicas.clone()));
-            node.tasks.clone().spawn(stored::write_names(node, replicas));
+            files::start(&membership.control.replicas);
+            stored::start(&membership.control.replicas);
         }
     }
 }
@@ -103,7 +102,7 @@ impl Operations for Agent {
                 return Err(Refusal::invalid("cap_address", &given.join(","), "give cap_interface too"));
             }
         };
-        self.found(name, self.connection_point(cap)?, address).await?;
+        self.found(name, clusters::connection_point(self.config(), cap)?, address).await?;
         self.name_replicas();
         let membership = self.member()?;
         clusters::formed_status(&membership.control.node).await?;
@@ -441,8 +440,8 @@ pub fn of(agent: &Agent) -> Arc<dyn Operations> {
 /// Watches the other sites, stays reachable for them, and records findings. Never ends.
 pub async fn watch(agent: Agent) {
     tokio::join!(
-        Box::pin(watch_peers(agent.clone())),
-        Box::pin(stay_reachable(agent.clone())),
-        Box::pin(record_findings(agent))
+        agent.supervisor().supervise("silent-sites", &agent, watch_peers),
+        agent.supervisor().supervise("reachability", &agent, stay_reachable),
+        agent.supervisor().supervise("run-findings", &agent, record_findings)
     );
 }

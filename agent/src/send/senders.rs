@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::id::MemberId;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
@@ -22,8 +23,8 @@ use tokio::task::AbortHandle;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
-use crate::node::changes::Changes;
 use crate::node::targets::control_target;
+use crate::node::workers::Wake;
 use crate::node::{question, sightings};
 use crate::send::Sender;
 use crate::send::capture::SenderFolder;
@@ -106,28 +107,30 @@ impl Senders {
     }
 
     /// Keeps roles and senders in step with the committed state and with what the VM service lists.
-    pub async fn run(self) {
-        self.node.tasks.spawn(super::untracking::run(self.node.clone()));
-        let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
-        let mut reported_before = BTreeSet::new();
-        while changes.next().await.is_some() {
-            let state = self.node.state();
-            let settings = state.resolved_settings();
-            self.transfers.set_limit(settings.maximum_active_transfers);
-            self.copies.set_limit(settings.maximum_initial_copies);
-            self.limits.update(&state, self.node.outside.clock.as_ref());
-            let reporting = sightings::reporting_hosts(&self.node);
-            sightings::record_hosts_in_sight(&self.node, &state, &reporting);
-            if !reporting.is_subset(&reported_before) {
-                self.hurry_stopped_vms(&state);
-            }
-            reported_before = reporting;
-            self.reconcile_roles(&state);
-            self.reconcile_senders(&state);
-            self.reconcile_shapes(&state);
-            self.tallies.roll(&self.node, &state);
-            *self.node.vms.own_points.lock() = self.notes_of_own(&state);
+    pub fn start_workers(&self) {
+        super::untracking::start(&self.node);
+        self.node.start_worker("senders", Wake::on_change(CHECK_INTERVAL), self, |this, reported_before| {
+            Box::pin(this.reconcile(reported_before))
+        });
+    }
+
+    async fn reconcile(&self, reported_before: &mut BTreeSet<MemberId>) {
+        let state = self.node.state();
+        let settings = state.resolved_settings();
+        self.transfers.set_limit(settings.maximum_active_transfers);
+        self.copies.set_limit(settings.maximum_initial_copies);
+        self.limits.update(&state, self.node.outside.clock.as_ref());
+        let reporting = sightings::reporting_hosts(&self.node);
+        sightings::record_hosts_in_sight(&self.node, &state, &reporting);
+        if !reporting.is_subset(reported_before) {
+            self.hurry_stopped_vms(&state);
         }
+        *reported_before = reporting;
+        self.reconcile_roles(&state);
+        self.reconcile_senders(&state);
+        self.reconcile_shapes(&state);
+        self.tallies.roll(&self.node, &state);
+        *self.node.vms.own_points.lock() = self.notes_of_own(&state);
     }
 
     /// A host that has just returned may have other disks of a VM that is off. A move must not be the first to find that.

@@ -21,6 +21,7 @@ use crate::node::admission;
 use crate::node::awaiting::{await_registered, await_settings};
 use crate::node::heard;
 use crate::node::no_quorum::no_quorum;
+use crate::node::notes;
 use crate::node::peers;
 use crate::node::reach;
 use crate::node::vm_list;
@@ -169,7 +170,7 @@ impl Parts {
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
             ControlRequest::Heard(_, peer) => heard::answer(node, &peer),
             ControlRequest::Power(_, vm, on) => done(node.vms.power(vm, on).await),
-            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, node.vms.notes(vm).await),
+            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::here(node, vm).await),
             ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,
             ControlRequest::Stored(_, after) => self.stored(after).await,
         }

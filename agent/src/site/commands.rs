@@ -21,6 +21,7 @@ use crate::decide::site;
 use crate::decide::site::run::repeating::{self, Asked};
 use crate::decide::site::run_view::{self, exact, noun};
 use crate::node::levels::known_everywhere;
+use crate::node::workers::Wake;
 use crate::node::{Node, question};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::resolve;
@@ -337,24 +338,29 @@ pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) ->
     status(parts, selector)
 }
 
-/// Begins drills by the setting `drill`, while this node is the owner.
-pub(super) async fn drill_on_schedule(parts: &Parts) {
+/// Has the owner begin drills by the setting `drill`.
+pub(super) fn start_schedule(parts: &Parts) {
+    let wake = Wake::after(minutes(&parts.node, 1) / 6)
+        .while_owner()
+        .only_if(|state| state.resolved_settings().drill.is_some());
+    parts.node.start_worker("drills", wake, parts, |parts, ()| Box::pin(drill_on_schedule(parts)));
+}
+
+async fn drill_on_schedule(parts: &Parts) {
     let node = &parts.node;
-    loop {
-        drop(node.consensus.watch_state().wait_for(|state| state.resolved_settings().drill.is_some()).await);
-        node.owning().await;
-        let (state, mut pause) = (node.state(), minutes(node, 1) / 6);
-        for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall()))
-        {
-            let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
-            if let Err(refusal) = Box::pin(begin(parts, request.into(), "the schedule".to_owned())).await {
-                node.events.record(Happening::warning(
-                    "drill_not_begun",
-                    format!("the drill of {peer} does not begin: {refusal}"),
-                ));
-                pause = minutes(node, 15);
-            }
+    let state = node.state();
+    let mut was_refused = false;
+    for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
+        let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
+        if let Err(refusal) = Box::pin(begin(parts, request.into(), "the schedule".to_owned())).await {
+            node.events.record(Happening::warning(
+                "drill_not_begun",
+                format!("the drill of {peer} does not begin: {refusal}"),
+            ));
+            was_refused = true;
         }
-        sleep(pause).await;
+    }
+    if was_refused {
+        sleep(minutes(node, 15)).await;
     }
 }

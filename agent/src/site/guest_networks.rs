@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::{commit, minutes};
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::Node;
+use crate::node::workers::Wake;
 
 /// How often it is looked for a guest that is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,35 +30,34 @@ struct Asked {
 }
 
 /// Asks the guests of the VMs that this node sends.
-pub(super) async fn learn(node: &Node) {
-    drop(node.consensus.watch_state().wait_for(|state| state.level >= HISTORY_SINCE).await);
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut asked = BTreeMap::<(VmId, u64), Asked>::new();
-    loop {
-        rhythm.tick().await;
-        let (state, Some(reports)) = (node.state(), node.vms.vms()) else { continue };
-        if node.vms.defines_vms().await != Ok(true) {
-            continue;
+pub(super) fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= HISTORY_SINCE);
+    node.start_worker("guest-networks", wake, node, |node, asked| Box::pin(learn(node, asked)));
+}
+
+async fn learn(node: &Node, asked: &mut BTreeMap<(VmId, u64), Asked>) {
+    let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
+    if node.vms.defines_vms().await != Ok(true) {
+        return;
+    }
+    let is_asked = |report: &&VmReport| {
+        let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
+        let runs = report.state == VmState::Running;
+        is_sent && runs && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
+    };
+    let mut before = std::mem::take(asked);
+    for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
+        let mut one =
+            before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
+        // A rule may be set at night, so each guest is asked once.
+        let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
+        let is_settled = one.has_told && state.primaries.get(&run.0).is_some_and(has_no_rules);
+        if one.due <= Instant::now() && !is_settled {
+            ask(node, run.0, &mut one).await;
+            one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
+            one.count += 1;
         }
-        let is_asked = |report: &&VmReport| {
-            let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
-            let runs = report.state == VmState::Running;
-            is_sent && runs && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
-        };
-        let mut before = std::mem::take(&mut asked);
-        for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
-            let mut one =
-                before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, silences: 0, has_told: false });
-            // A rule may be set at night, so each guest is asked once.
-            let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
-            let is_settled = one.has_told && state.primaries.get(&run.0).is_some_and(has_no_rules);
-            if one.due <= Instant::now() && !is_settled {
-                ask(node, run.0, &mut one).await;
-                one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
-                one.count += 1;
-            }
-            asked.insert(run, one);
-        }
+        asked.insert(run, one);
     }
 }
 

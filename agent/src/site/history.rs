@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::site::Sample;
 
+use crate::node::workers::Wake;
 use crate::vms::parts::Parts;
 
 /// The samples of a day.
@@ -27,33 +28,32 @@ async fn look(parts: &Parts, vm: VmId) -> Option<(UnixMillis, u64)> {
     Some((holder.points.last()?.taken_at, holder.received.sent_bytes))
 }
 
-/// Never ends.
-pub(super) async fn record(parts: &Parts) {
-    let (node, span) = (&parts.node, (parts.node.config.testing.day_ms() / SAMPLES).max(1));
-    let (mut rhythm, mut counted) = (node.rhythm(Duration::from_millis((span / LOOKS).max(500))), BTreeMap::new());
-    rhythm.tick().await;
-    loop {
-        rhythm.tick().await;
-        let state = node.state();
-        let sent =
-            state.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
-        let held = state.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
-        let (vms, before): (Vec<VmId>, BTreeMap<VmId, u64>) =
-            (sent.chain(held).collect(), std::mem::take(&mut counted));
-        parts.watch.lock().history.retain(|vm, _| state.vm(*vm).peer().is_some());
-        for vm in vms.into_iter().filter(|vm| !state.vm(*vm).is_pinned() || state.makes_own_points(*vm)) {
-            let Some((taken_at, all)) = look(parts, vm).await else { continue };
-            let now = node.outside.clock.wall().0;
-            let (at, lag_seconds) = (UnixMillis(now - now % span), now.saturating_sub(taken_at.0) / 1000);
-            let bytes = all.saturating_sub(before.get(&vm).copied().unwrap_or(all));
-            counted.insert(vm, all);
-            let mut watched = parts.watch.lock();
-            let samples = watched.history.entry(vm).or_default();
-            samples.retain(|sample| now.abs_diff(sample.at.0) < SAMPLES * span);
-            match samples.back_mut().filter(|last| last.at == at) {
-                Some(last) => (last.lag_seconds, last.bytes) = (last.lag_seconds.max(lag_seconds), last.bytes + bytes),
-                None => samples.push_back(Sample { at, lag_seconds, bytes }),
-            }
+/// Takes the samples.
+pub(super) fn start(parts: &Parts) {
+    let span = (parts.node.config.testing.day_ms() / SAMPLES).max(1);
+    let wake = Wake::every(Duration::from_millis((span / LOOKS).max(500))).not_at_start();
+    parts.node.start_worker("lag-history", wake, parts, move |parts, counted| Box::pin(record(parts, span, counted)));
+}
+
+async fn record(parts: &Parts, span: u64, counted: &mut BTreeMap<VmId, u64>) {
+    let node = &parts.node;
+    let state = node.state();
+    let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
+    let held = state.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
+    let (vms, before): (Vec<VmId>, BTreeMap<VmId, u64>) = (sent.chain(held).collect(), std::mem::take(counted));
+    parts.watch.lock().history.retain(|vm, _| state.vm(*vm).peer().is_some());
+    for vm in vms.into_iter().filter(|vm| !state.vm(*vm).is_pinned() || state.makes_own_points(*vm)) {
+        let Some((taken_at, all)) = look(parts, vm).await else { continue };
+        let now = node.outside.clock.wall().0;
+        let (at, lag_seconds) = (UnixMillis(now - now % span), now.saturating_sub(taken_at.0) / 1000);
+        let bytes = all.saturating_sub(before.get(&vm).copied().unwrap_or(all));
+        counted.insert(vm, all);
+        let mut watched = parts.watch.lock();
+        let samples = watched.history.entry(vm).or_default();
+        samples.retain(|sample| now.abs_diff(sample.at.0) < SAMPLES * span);
+        match samples.back_mut().filter(|last| last.at == at) {
+            Some(last) => (last.lag_seconds, last.bytes) = (last.lag_seconds.max(lag_seconds), last.bytes + bytes),
+            None => samples.push_back(Sample { at, lag_seconds, bytes }),
         }
     }
 }

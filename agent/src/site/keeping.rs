@@ -11,6 +11,7 @@ use crate::decide::keep::dating;
 use crate::decide::keep::kept::Keeping;
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::fits;
+use crate::node::workers::Wake;
 use crate::vms::parts::Parts;
 
 /// How often the newest points are looked at.
@@ -19,43 +20,43 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node commits dates at most, however many replicas it holds.
 const DATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Commits when the points of this node's replicas have arrived. Never ends.
-pub(super) async fn date(parts: &Parts) {
-    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(DATE_INTERVAL));
-    loop {
-        rhythm.tick().await;
-        let (state, now) = (node.state(), node.outside.clock.wall());
-        let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
-        let due = |replica: &Replica| {
-            let seen = parts.replicas.sightings.of(replica.vm.id);
-            dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
-        };
-        let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
-        while !datings.is_empty() {
-            let rest = datings.split_off(fits(&datings).max(1));
-            if let Err(refusal) = commit(node, SiteChange::Dated(Form, node.me, datings)).await {
-                tracing::debug!(%refusal, "the arrival times of points are not committed yet");
-                break;
-            }
-            datings = rest;
-        }
-    }
+/// Commits when the points of this node's replicas have arrived.
+pub(super) fn start_dating(parts: &Parts) {
+    parts.node.start_worker("point-dates", Wake::every(DATE_INTERVAL), parts, |parts, ()| Box::pin(date(parts)));
 }
 
-/// Commits which points are kept. Never ends.
-pub(super) async fn keep(parts: &Parts) {
-    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
-    loop {
-        rhythm.tick().await;
-        let state = node.state();
-        let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
-        for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
-            let vm = replica.vm.id;
-            let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
-            let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
-            if is_concerned && is_receiving && replica.seeding.is_none() {
-                drop(keep_one(parts, replica, keeping).await);
-            }
+async fn date(parts: &Parts) -> Result<(), Refusal> {
+    let node = &parts.node;
+    let (state, now) = (node.state(), node.outside.clock.wall());
+    let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
+    let due = |replica: &Replica| {
+        let seen = parts.replicas.sightings.of(replica.vm.id);
+        dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
+    };
+    let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
+    while !datings.is_empty() {
+        let rest = datings.split_off(fits(&datings).max(1));
+        commit(node, SiteChange::Dated(Form, node.me, datings)).await?;
+        datings = rest;
+    }
+    Ok(())
+}
+
+/// Commits which points are kept.
+pub(super) fn start_keeping(parts: &Parts) {
+    parts.node.start_worker("kept-points", Wake::every(CHECK_INTERVAL), parts, |parts, ()| Box::pin(keep(parts)));
+}
+
+async fn keep(parts: &Parts) {
+    let node = &parts.node;
+    let state = node.state();
+    let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
+    for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
+        let vm = replica.vm.id;
+        let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
+        let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
+        if is_concerned && is_receiving && replica.seeding.is_none() {
+            drop(keep_one(parts, replica, keeping).await);
         }
     }
 }

@@ -49,23 +49,22 @@ use crate::node::question::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::parts::Parts;
 
-/// Runs all that a member does for its site, until the task is dropped.
-pub async fn run(parts: Parts) {
-    drop(parts.node.consensus.watch_state().wait_for(|state| state.level >= RUNS_SINCE).await);
-    tokio::join!(
-        Box::pin(driving::drive_all(&parts)),
-        Box::pin(commands::drill_on_schedule(&parts)),
-        Box::pin(signs::ask_guests(&parts)),
-        Box::pin(plans::observe(&parts)),
-        Box::pin(guest_networks::learn(&parts.node)),
-        Box::pin(sharing::share(&parts)),
-        Box::pin(protecting::protect_new_vms(&parts)),
-        Box::pin(keeping::keep(&parts)),
-        Box::pin(keeping::date(&parts)),
-        Box::pin(history::record(&parts)),
-        Box::pin(parts.replicas.watch_trails()),
-        Box::pin(parts.replicas.watch_room_of_guests()),
-    );
+/// Starts all that a member does for its site, once the site knows runs.
+pub async fn start_workers(parts: Parts) {
+    let Parts { node, replicas, .. } = &parts;
+    drop(node.consensus.watch_state().wait_for(|state| state.level >= RUNS_SINCE).await);
+    node.start_loop("runs", &parts, |parts| async move { driving::drive_all(&parts).await });
+    node.start_loop("booting-guests", &parts, |parts| async move { signs::ask_guests(&parts).await });
+    node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
+    node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.watch_room_of_guests().await });
+    commands::start_schedule(&parts);
+    plans::start(&parts);
+    guest_networks::start(node);
+    sharing::start(&parts);
+    protecting::start(&parts);
+    keeping::start_keeping(&parts);
+    keeping::start_dating(&parts);
+    history::start(&parts);
 }
 
 /// Commits a change of the site.

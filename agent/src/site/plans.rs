@@ -22,6 +22,7 @@ use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::failover::last_written;
 use crate::node::blocking::blocking;
 use crate::node::levels::known_everywhere;
+use crate::node::workers::Wake;
 use crate::node::{Node, question};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::resolve;
@@ -52,51 +53,78 @@ pub async fn set_boot(parts: &Parts, vm: &VmSelector, request: BootSet) -> Resul
     Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })
 }
 
+/// One VM of this node.
+#[derive(PartialEq)]
+struct Observed {
+    vm: VmId,
+    state: VmState,
+    is_sent: bool,
+    is_stuck: bool,
+}
+
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    before: Vec<Observed>,
+    /// When the VM service is asked although nothing has changed.
+    due: Option<Instant>,
+    asked: BTreeMap<VmId, (Instant, u32)>,
+}
+
 /// Works out what this node offers, and commits what has changed of the VMs that it sends.
-pub(super) async fn observe(parts: &Parts) {
-    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
+pub(super) fn start(parts: &Parts) {
+    parts
+        .node
+        .start_worker("profiles", Wake::every(CHECK_INTERVAL), parts, |parts, memory| Box::pin(observe(parts, memory)));
+}
+
+async fn observe(parts: &Parts, memory: &mut Memory) {
+    let Memory { before, due, asked } = memory;
+    let node = &parts.node;
     let Ok(service) = node.vms.service() else { return };
-    let (mut before, mut due, mut asked) = (Vec::new(), Instant::now(), BTreeMap::new());
-    loop {
-        rhythm.tick().await;
-        let (state, Some(reports)) = (node.state(), node.vms.vms()) else { continue };
-        let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
-        let own = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
-        let is_stuck =
-            |vm| parts.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
-        let now: Vec<_> =
-            own().map(|report| (report.vm.id, report.state, is_sent(report.vm.id), is_stuck(report.vm.id))).collect();
-        if now == before && Instant::now() < due {
-            continue;
-        }
-        let Ok(resources) = service.resources().await else { continue };
-        let running: BTreeSet<VmId> = own().filter(|one| one.state == VmState::Running).map(|one| one.vm.id).collect();
-        let taken = resources.vms.iter().filter(|vm| running.contains(&vm.vm)).map(|vm| vm.memory).sum();
-        *node.vms.offer.lock() = (resources.memory > 0).then(|| Offer::of(resources.memory, taken, resources.threads));
-        asked.retain(|vm, _| running.contains(vm));
-        for report in own().filter(|report| is_sent(report.vm.id)) {
-            let (vm, known) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
-            let has_run = before.iter().any(|(id, state, ..)| (*id, *state) == (vm, VmState::Running));
-            let needs = resources.vms.iter().find(|needs| needs.vm == vm);
-            let mut profile = profile(node, report, needs, known, has_run).await;
-            if report.state == VmState::Running {
-                look_up_addresses(node, vm, &mut profile, asked.entry(vm).or_insert((Instant::now(), 0))).await;
-            }
-            if known.map_or(profile != Profile::default(), |known| *known != profile) {
-                drop(commit(node, SiteChange::Profile(vm, profile)).await);
-            }
-        }
-        if state.level >= HISTORY_SINCE {
-            let notes = service.notes().await;
-            for (vm, .., is_stuck) in now.iter().filter(|(_, _, is_sent, _)| *is_sent) {
-                let is_transient = notes.as_ref().ok().map(|notes| {
-                    notes.iter().any(|one| one.vm == *vm && ["vm_transient", PACEMAKER].contains(&&*one.code))
-                });
-                record_marks(node, &state, *vm, *is_stuck, is_transient).await;
-            }
-        }
-        (before, due) = (now, Instant::now() + minutes(node, 1));
+    let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
+    let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
+    let own = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
+    let is_stuck = |vm| parts.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
+    let now: Vec<_> = own()
+        .map(|report| Observed {
+            vm: report.vm.id,
+            state: report.state,
+            is_sent: is_sent(report.vm.id),
+            is_stuck: is_stuck(report.vm.id),
+        })
+        .collect();
+    if now == *before && Some(Instant::now()) < *due {
+        return;
     }
+    let Ok(resources) = service.resources().await else { return };
+    let running: BTreeSet<VmId> = own().filter(|one| one.state == VmState::Running).map(|one| one.vm.id).collect();
+    let taken = resources.vms.iter().filter(|vm| running.contains(&vm.vm)).map(|vm| vm.memory).sum();
+    *node.vms.offer.lock() = (resources.memory > 0).then(|| Offer::of(resources.memory, taken, resources.threads));
+    asked.retain(|vm, _| running.contains(vm));
+    for report in own().filter(|report| is_sent(report.vm.id)) {
+        let (vm, known) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
+        let has_run = before.iter().any(|seen| seen.vm == vm && seen.state == VmState::Running);
+        let needs = resources.vms.iter().find(|needs| needs.vm == vm);
+        let mut profile = profile(node, report, needs, known, has_run).await;
+        if report.state == VmState::Running {
+            look_up_addresses(node, vm, &mut profile, asked.entry(vm).or_insert((Instant::now(), 0))).await;
+        }
+        if known.map_or(profile != Profile::default(), |known| *known != profile) {
+            drop(commit(node, SiteChange::Profile(vm, profile)).await);
+        }
+    }
+    if state.level >= HISTORY_SINCE {
+        let notes = service.notes().await;
+        for Observed { vm, is_stuck, .. } in now.iter().filter(|seen| seen.is_sent) {
+            let is_transient = notes.as_ref().ok().map(|notes| {
+                notes.iter().any(|one| one.vm == *vm && ["vm_transient", PACEMAKER].contains(&&*one.code))
+            });
+            record_marks(node, &state, *vm, *is_stuck, is_transient).await;
+        }
+    }
+    *before = now;
+    *due = Some(Instant::now() + minutes(node, 1));
 }
 
 /// Commits what has changed of what only the sender of `vm` knows. A failed commit is repeated within a minute.

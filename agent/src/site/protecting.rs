@@ -23,6 +23,7 @@ use crate::decide::site;
 use crate::node::Node;
 use crate::node::levels::{check_frequency, known_everywhere};
 use crate::node::vm_side::TEST_VM;
+use crate::node::workers::Wake;
 use crate::vms::actions::{reaching, relationships};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::{Census, census};
@@ -239,27 +240,27 @@ async fn enable(
     relationships::begin(parts, &host, &local, &request).await.map(drop)
 }
 
-/// Enables new VMs under the rule, while this node is the owner. One that is refused is tried again as if it were new.
-pub(super) async fn protect_new_vms(parts: &Parts) {
-    let (node, mut seen) = (&parts.node, BTreeMap::new());
-    loop {
-        drop(node.consensus.watch_state().wait_for(|state| state.site.protection.is_some()).await);
-        node.owning().await;
-        let mut vms = unprotected(node).await;
-        let state = node.state();
-        state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
-        seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
-        for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
-            let (state, since) = (node.state(), seen.entry(vm.uuid).or_insert_with(Instant::now));
-            let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
-            let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
-            *since = Instant::now();
-            if let Err(refusal) = enable_one(parts, rule, vm.uuid).await {
-                node.events.record(
-                    Happening::warning("vm_unprotected", format!("{} gets no replica: {refusal}", vm.name)).vm(vm.uuid),
-                );
-            }
+/// Has the owner enable new VMs under the rule. One that is refused is tried again as if it were new.
+pub(super) fn start(parts: &Parts) {
+    let wake = Wake::after(minutes(&parts.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
+    parts.node.start_worker("new-vms", wake, parts, |parts, seen| Box::pin(protect_new_vms(parts, seen)));
+}
+
+async fn protect_new_vms(parts: &Parts, seen: &mut BTreeMap<VmId, Instant>) {
+    let node = &parts.node;
+    let mut vms = unprotected(node).await;
+    let state = node.state();
+    state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
+    seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
+    for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
+        let (state, since) = (node.state(), seen.entry(vm.uuid).or_insert_with(Instant::now));
+        let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
+        let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
+        *since = Instant::now();
+        if let Err(refusal) = enable_one(parts, rule, vm.uuid).await {
+            node.events.record(
+                Happening::warning("vm_unprotected", format!("{} gets no replica: {refusal}", vm.name)).vm(vm.uuid),
+            );
         }
-        sleep(minutes(node, 1)).await;
     }
 }

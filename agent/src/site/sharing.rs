@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep};
 use super::{ask_peer, commit, is_new_enough, minutes, protecting};
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::fits;
+use crate::node::workers::Wake;
+use crate::node::workers::contained;
 use crate::node::{Node, question};
 use crate::vms::parts::Parts;
 use crate::vms::status::census::absent;
@@ -100,49 +102,58 @@ struct Sent {
     is_under_way: bool,
 }
 
-/// Sends each peer what has changed, and hourly all of it, while this node is the owner.
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    sent: BTreeMap<Fqdn, Sent>,
+    /// When everything was last sent.
+    since: Option<Instant>,
+    under_way: JoinSet<(Fqdn, Sent)>,
+    unprotected: Unprotected,
+    /// When those were counted, and how many primaries there were.
+    counted: Option<(Instant, usize)>,
+    seen: Option<Position>,
+}
+
+/// Has the owner send each peer what has changed, and hourly all of it.
 ///
 /// A silent peer holds up no other: during an outage, VMs can move on to a third site within seconds.
-pub(super) async fn share(parts: &Parts) {
-    let (node, mut rhythm) = (&parts.node, parts.node.rhythm(CHECK_INTERVAL));
-    let (mut sent, mut since) = (BTreeMap::<Fqdn, Sent>::new(), Instant::now());
-    let mut under_way = JoinSet::new();
-    let mut unprotected = Unprotected::default();
-    let mut counted = None::<(Instant, usize)>;
-    let mut seen = None;
-    loop {
-        rhythm.tick().await;
-        node.owning().await;
-        sent.extend(std::iter::from_fn(|| under_way.try_join_next()?.ok()));
-        let state = node.state();
-        let is_fresh =
-            counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
-        if !is_fresh {
-            if !state.primaries.is_empty() {
-                unprotected = count_unprotected(node).await;
-            }
-            counted = Some((Instant::now(), state.primaries.len()));
-            sent.values_mut().for_each(|sent| sent.whole_at = None);
+pub(super) fn start(parts: &Parts) {
+    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    parts.node.start_worker("sharing", wake, parts, |parts, memory| Box::pin(share(parts, memory)));
+}
+
+async fn share(parts: &Parts, memory: &mut Memory) {
+    let Memory { sent, since, under_way, unprotected, counted, seen } = memory;
+    let node = &parts.node;
+    sent.extend(std::iter::from_fn(|| under_way.try_join_next()?.ok()));
+    let state = node.state();
+    let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
+    if !is_fresh {
+        if !state.primaries.is_empty() {
+            *unprotected = count_unprotected(node).await;
         }
-        if seen.replace(state.applied) != Some(state.applied) || !is_fresh {
-            record_gone(node, &state).await;
+        *counted = Some((Instant::now(), state.primaries.len()));
+        sent.values_mut().for_each(|sent| sent.whole_at = None);
+    }
+    if seen.replace(state.applied) != Some(state.applied) || !is_fresh {
+        record_gone(node, &state).await;
+    }
+    let is_all_due = since.take_if(|since| since.elapsed() >= REFRESH).is_some();
+    since.get_or_insert_with(Instant::now);
+    sent.retain(|peer, sent| sent.is_under_way || (state.peers.contains(peer) && !is_all_due));
+    for peer in state.peers.keys().filter(|peer| is_new_enough(node, peer)) {
+        let sent = sent.entry(peer.clone()).or_default();
+        if sent.is_under_way || sent.whole_at == Some(state.applied) {
+            continue;
         }
-        let is_all_due = since.elapsed() >= REFRESH;
-        since = if is_all_due { Instant::now() } else { since };
-        sent.retain(|peer, sent| sent.is_under_way || (state.peers.contains(peer) && !is_all_due));
-        for peer in state.peers.keys().filter(|peer| is_new_enough(node, peer)) {
-            let sent = sent.entry(peer.clone()).or_default();
-            if sent.is_under_way || sent.whole_at == Some(state.applied) {
-                continue;
-            }
-            let had = std::mem::replace(sent, Sent { is_under_way: true, ..Sent::default() }).requests;
-            let news = news(&state, peer, &unprotected);
-            let (node, peer, position) = (node.clone(), peer.clone(), state.applied);
-            under_way.spawn(async move {
-                let sent = send(&node, &peer, news, &had, position).await;
-                (peer, sent)
-            });
-        }
+        let had = std::mem::replace(sent, Sent { is_under_way: true, ..Sent::default() }).requests;
+        let news = news(&state, peer, unprotected);
+        let (node, peer, position) = (node.clone(), peer.clone(), state.applied);
+        under_way.spawn(async move {
+            let sent = contained(Box::pin(send(&node, &peer, news, &had, position))).await.unwrap_or_default();
+            (peer, sent)
+        });
     }
 }
 

@@ -404,6 +404,16 @@ impl Consensus {
         self.inner.changing.try_lock().map_err(|_| ProposeError::Busy("the members are being changed"))
     }
 
+    /// Returns once it has ended without [`Consensus::shutdown`], and says why.
+    pub async fn died(&self) -> String {
+        let mut status = self.watch_status();
+        while status.changed().await.is_ok() {}
+        if self.wire().is_none() {
+            std::future::pending::<()>().await;
+        }
+        self.status().fault.unwrap_or_else(|| "an internal error".to_owned())
+    }
+
     /// Stops: answers no call any more. What was acknowledged is on disk.
     pub async fn shutdown(&self) {
         drop(self.wire().take());

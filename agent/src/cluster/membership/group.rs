@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use crate::decide::cluster::voters::{self, Change, Group};
 use crate::node::Node;
 use crate::node::sight;
+use crate::node::workers::Wake;
 
 /// How often the owner compares.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,26 +32,21 @@ const STEADY_FOR: Duration = Duration::from_secs(3);
 /// How long one change may take before it is tried again.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Adds, promotes and drops members of the consensus group for as long as this agent owns the CAP.
-pub async fn keep_in_step(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut steady = BTreeMap::new();
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            steady.clear();
-            node.owning().await;
-            continue;
-        }
-        let _grouping = node.proposer.grouping().lock().await;
-        let group = group_of(&node, &mut steady);
-        let Some(change) = voters::next(&group) else { continue };
-        tracing::info!(?change, "changing the consensus group");
-        match timeout(CHANGE_DEADLINE, carry_out(&node.consensus, &change)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(?change, %error, "the consensus group was not changed"),
-            Err(_) => tracing::warn!(?change, "changing the consensus group is taking a long time"),
-        }
+/// Has the owner add, promote and drop members of the consensus group.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).per_tenure();
+    node.start_worker("consensus-group", wake, node, |node, steady| Box::pin(keep_in_step(node, steady)));
+}
+
+async fn keep_in_step(node: &Node, steady: &mut BTreeMap<MemberId, Time>) {
+    let _grouping = node.proposer.grouping().lock().await;
+    let group = group_of(node, steady);
+    let Some(change) = voters::next(&group) else { return };
+    tracing::info!(?change, "changing the consensus group");
+    match timeout(CHANGE_DEADLINE, carry_out(&node.consensus, &change)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(?change, %error, "the consensus group was not changed"),
+        Err(_) => tracing::warn!(?change, "changing the consensus group is taking a long time"),
     }
 }
 

@@ -22,6 +22,7 @@ use crate::node::Node;
 use crate::node::levels::known_everywhere;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often this node compares its addresses with the list, and announces them again.
@@ -65,39 +66,49 @@ pub fn not_here(node: &Node) -> Option<String> {
     ))
 }
 
-/// Announces this node's addresses whenever the list has others, until the task is dropped.
-pub async fn run(node: Node) {
-    let own = own_addresses(&node);
-    if let Some(message) = not_here(&node) {
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    /// The addresses that the list had.
+    before: Option<NodeAddresses>,
+    refused: Option<Refusal>,
+}
+
+/// Announces this node's addresses whenever the list has others.
+pub fn start(node: &Node) {
+    if let Some(message) = not_here(node) {
         node.events.record(Happening::info("address_not_here", message).node(&node.name));
     }
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let (mut before, mut refused) = (None, None);
-    loop {
-        rhythm.tick().await;
-        let view = node.trust.view();
-        let Some(list) = view.own.as_ref().map(|own| &own.list) else { continue };
-        // One that has just joined, or was removed, is not listed.
-        let Some(member) = list.by_id(node.me) else { continue };
-        let (present, outside) = (listed(member), announced_outside(&node));
-        if present == own {
-            if let Some(before) = before.take() {
-                record_move(&node, before, own);
-            }
-            let is_news = node.consensus.has_caught_up() && member.outside.0 != outside;
-            if !is_news && (node.consensus.has_caught_up() || node.since.elapsed() < LEADER_PATIENCE) {
-                continue;
-            }
-        } else {
-            before = Some(present);
+    let own = own_addresses(node);
+    node.start_worker("readdressing", Wake::every(CHECK_INTERVAL), node, move |node, memory| {
+        Box::pin(announce_if_due(node, own, memory))
+    });
+}
+
+async fn announce_if_due(node: &Node, own: NodeAddresses, memory: &mut Memory) {
+    let Memory { before, refused } = memory;
+    let view = node.trust.view();
+    let Some(list) = view.own.as_ref().map(|own| &own.list) else { return };
+    // One that has just joined, or was removed, is not listed.
+    let Some(member) = list.by_id(node.me) else { return };
+    let (present, outside) = (listed(member), announced_outside(node));
+    if present == own {
+        if let Some(before) = before.take() {
+            record_move(node, before, own);
         }
-        let answer = announce(&node, list, own, outside).await;
-        if answer.is_some() && answer != refused {
-            refused = answer;
-            if let Some(refusal) = &refused {
-                let message = format!("{} cannot get the address {} at its site: {refusal}", node.name, own.control);
-                node.events.record(Happening::critical("address_refused", message).node(&node.name));
-            }
+        let is_news = node.consensus.has_caught_up() && member.outside.0 != outside;
+        if !is_news && (node.consensus.has_caught_up() || node.since.elapsed() < LEADER_PATIENCE) {
+            return;
+        }
+    } else {
+        *before = Some(present);
+    }
+    let answer = announce(node, list, own, outside).await;
+    if answer.is_some() && answer != *refused {
+        *refused = answer;
+        if let Some(refusal) = refused {
+            let message = format!("{} cannot get the address {} at its site: {refusal}", node.name, own.control);
+            node.events.record(Happening::critical("address_refused", message).node(&node.name));
         }
     }
 }

@@ -24,6 +24,7 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use crate::node::question::Question;
 use crate::node::targets::{control_target, issuers};
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often the owner checks whether a rotation can end.
@@ -151,23 +152,19 @@ pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option
     Ok(None)
 }
 
-/// Ends a rotation once everybody has followed, or has had the time to. Only the owner does.
-pub async fn end_when_followed(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            node.owning().await;
-            continue;
-        }
-        let state = node.state();
-        if decided::step(&state, node.outside.clock.wall()) != Step::Retire {
-            continue;
-        }
-        if let Err(refusal) = retire(&node, &state, false).await {
-            tracing::debug!(%refusal, "the old CA could not be retired yet");
-        }
+/// Has the owner end a rotation once everybody has followed, or has had the time to.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(end_when_followed(node)));
+}
+
+async fn end_when_followed(node: &Node) -> Result<(), Refusal> {
+    let state = node.state();
+    if decided::step(&state, node.outside.clock.wall()) != Step::Retire {
+        return Ok(());
     }
+    retire(node, &state, false).await?;
+    Ok(())
 }
 
 /// Retires the old CA; with `give_up`, even if not all have followed.

@@ -12,43 +12,53 @@ use tokio::sync::watch;
 use crate::decide::cluster::twins::{ActiveLink, TWICE, Twin, Twins, remedy};
 use crate::node::Node;
 use crate::node::admission::who;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often: every living connection shows itself within [`landfall_proto::limits::KEEP_ALIVE`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks for as long as the agent runs, and reports what it finds.
-pub async fn watch_over(node: Node, standing: watch::Sender<Vec<Twin>>) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut twins = Twins::default();
-    let mut before: BTreeMap<usize, u64> = BTreeMap::new();
-    loop {
-        rhythm.tick().await;
-        // Data connections are left out: the other end has a separate endpoint and port for them.
-        let links = node.calls.endpoint(Alpn::Control).links();
-        let mut counted = BTreeMap::new();
-        let mut heard = Vec::new();
-        for link in links.iter().filter(|link| link.direction() == Direction::Inbound) {
-            let key = link.connection().stable_id();
-            let datagrams = link.connection().stats().udp_rx.datagrams;
-            if before.get(&key).copied().unwrap_or_default() < datagrams {
-                heard.extend(of(link));
-            }
-            counted.insert(key, datagrams);
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    twins: Twins,
+    /// The datagrams that each connection had received.
+    before: BTreeMap<usize, u64>,
+}
+
+/// Looks for them, and publishes those that it finds in `standing`.
+pub fn start(node: &Node, standing: watch::Sender<Vec<Twin>>) {
+    node.start_worker("twins", Wake::every(CHECK_INTERVAL), node, move |node, memory| {
+        Box::pin(check(node, standing.clone(), memory))
+    });
+}
+
+async fn check(node: &Node, standing: watch::Sender<Vec<Twin>>, memory: &mut Memory) {
+    let Memory { twins, before } = memory;
+    // Data connections are left out: the other end has a separate endpoint and port for them.
+    let links = node.calls.endpoint(Alpn::Control).links();
+    let mut counted = BTreeMap::new();
+    let mut heard = Vec::new();
+    for link in links.iter().filter(|link| link.direction() == Direction::Inbound) {
+        let key = link.connection().stable_id();
+        let datagrams = link.connection().stats().udp_rx.datagrams;
+        if before.get(&key).copied().unwrap_or_default() < datagrams {
+            heard.extend(of(link));
         }
-        before = counted;
-        for twin in twins.check(&heard, node.outside.clock.now()) {
-            let Twin { who, addresses } = &twin;
-            let message = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
-            node.events.record(Happening::critical(TWICE, message).with("peer", who).with("at", &addresses.join(",")));
-        }
-        let fresh: Vec<Twin> = twins.standing().cloned().collect();
-        standing.send_if_modified(|standing| {
-            let changed = *standing != fresh;
-            *standing = fresh;
-            changed
-        });
+        counted.insert(key, datagrams);
     }
+    *before = counted;
+    for twin in twins.check(&heard, node.outside.clock.now()) {
+        let Twin { who, addresses } = &twin;
+        let message = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
+        node.events.record(Happening::critical(TWICE, message).with("peer", who).with("at", &addresses.join(",")));
+    }
+    let fresh: Vec<Twin> = twins.standing().cloned().collect();
+    standing.send_if_modified(|standing| {
+        let changed = *standing != fresh;
+        *standing = fresh;
+        changed
+    });
 }
 
 /// Whose connection it is.

@@ -45,13 +45,13 @@ impl CapAddressKeeper {
 }
 
 /// Holds the address while `node` acts as the owner, and keeps the node from owning the CAP while it cannot have the
-/// address. Runs until the task is dropped.
-pub async fn hold_address(node: Node) {
-    if let Some(keeper) = node.cap_address.clone() {
-        node.owner.gives_back(Arc::<CapAddressKeeper>::clone(&keeper));
-        let standing = keeper.watch();
-        tokio::join!(keeper.follow(node.clone()), without_address::stand_back(standing, node));
-    }
+/// address.
+pub fn hold_address(node: &Node) {
+    let Some(keeper) = node.cap_address.clone() else { return };
+    node.owner.gives_back(Arc::<CapAddressKeeper>::clone(&keeper));
+    let standing = keeper.watch();
+    node.start_loop("cap-address", node, move |node| Arc::clone(&keeper).follow(node));
+    node.start_loop("standing-back", node, move |node| without_address::stand_back(standing.clone(), node));
 }
 
 #[async_trait]

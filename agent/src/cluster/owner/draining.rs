@@ -13,6 +13,7 @@ use crate::decide::cluster::drain::{self, Tie, Use};
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::sight;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often the owner checks.
@@ -24,28 +25,32 @@ const REST: Duration = Duration::from_secs(10);
 /// What separates this choice from every other one of an owner.
 const DRAW: &str = "landfall 2026 drained node draw";
 
-/// Empties the drained nodes for as long as this agent owns the CAP.
-pub async fn empty_drained(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut begun: BTreeMap<VmId, Time> = BTreeMap::new();
-    let mut offered: Option<Time> = None;
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            node.owning().await;
-            continue;
-        }
-        let (state, now) = (node.state(), node.outside.clock.now());
-        begun.retain(|_, at| now.since(*at) < REST);
-        for member in &state.drained {
-            step(&node, &state, *member, &mut begun).await;
-        }
-        let rested = offered.is_none_or(|at| now.since(at) >= REST);
-        if state.drained.contains(&node.me) && rested {
-            offered = Some(now);
-            if let Err(refusal) = owner::order(&node, None).await {
-                tracing::info!(%refusal, "this host is drained but still owns the CAP");
-            }
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    begun: BTreeMap<VmId, Time>,
+    /// When this node has last offered the CAP to another.
+    offered: Option<Time>,
+}
+
+/// Has the owner empty the drained nodes.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    node.start_worker("draining", wake, node, |node, memory| Box::pin(empty_drained(node, memory)));
+}
+
+async fn empty_drained(node: &Node, memory: &mut Memory) {
+    let Memory { begun, offered } = memory;
+    let (state, now) = (node.state(), node.outside.clock.now());
+    begun.retain(|_, at| now.since(*at) < REST);
+    for member in &state.drained {
+        step(node, &state, *member, begun).await;
+    }
+    let rested = offered.is_none_or(|at| now.since(at) >= REST);
+    if state.drained.contains(&node.me) && rested {
+        *offered = Some(now);
+        if let Err(refusal) = owner::order(node, None).await {
+            tracing::info!(%refusal, "this host is drained but still owns the CAP");
         }
     }
 }

@@ -10,6 +10,7 @@ use landfall_proto::model::Command;
 
 use crate::decide::cluster::farewell::{self, PeerNotice, REPLICA_LEFT};
 use crate::node::Node;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often the owner checks, and tries again.
@@ -18,21 +19,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the other cluster may take: a failover of its owner fits.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Notifies the clusters that still have to know, for as long as the agent runs. Only the owner does.
-pub async fn notify_peers(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            node.owning().await;
-            continue;
-        }
-        let mut silent = BTreeSet::new();
-        let waiting: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
-        for (vm, cap) in waiting {
-            if !silent.contains(&cap) && notify(&node, vm, &cap).await == PeerNotice::Again {
-                silent.insert(cap);
-            }
+/// Has the owner notify the clusters that still have to know.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).while_owner();
+    node.start_worker("farewells", wake, node, |node, ()| Box::pin(notify_peers(node)));
+}
+
+async fn notify_peers(node: &Node) {
+    let mut silent = BTreeSet::new();
+    let waiting: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
+    for (vm, cap) in waiting {
+        if !silent.contains(&cap) && notify(node, vm, &cap).await == PeerNotice::Again {
+            silent.insert(cap);
         }
     }
 }

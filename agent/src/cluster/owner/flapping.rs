@@ -3,43 +3,53 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::id::Position;
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::seam::Time;
+use landfall_store::state::Table;
 
 use crate::decide::cluster::flapping::{Change, Flapping, QUARANTINED, Quarantine, Quarantined};
 use crate::node::Node;
 use crate::node::sight;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often this agent checks; gossip is no finer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Checks while the agent runs. Each start and end of a quarantine is an event; there are a few an hour at most.
-pub async fn watch_over(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut flapping = Flapping::default();
-    let mut restored = node.state().restored.clone();
-    let mut before: BTreeMap<MemberId, Quarantine> = BTreeMap::new();
-    loop {
-        rhythm.tick().await;
-        let (state, now) = (node.state(), node.outside.clock.now());
-        let mut changes = flapping.update(now, node.me, &sight::live(&node));
-        if state.restored != restored {
-            for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
-                tracing::debug!(%member, %at, "an operator has ended its quarantine");
-                changes.extend(flapping.forgive(*member).then_some(Change::Ended(*member)));
-            }
-            restored = state.restored.clone();
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    flapping: Flapping,
+    restored: Option<Table<MemberId, Position>>,
+    before: BTreeMap<MemberId, Quarantine>,
+}
+
+/// Watches for them. Each start and end of a quarantine is an event; there are a few an hour at most.
+pub fn start(node: &Node) {
+    node.start_worker("flapping", Wake::every(CHECK_INTERVAL), node, |node, memory| Box::pin(check(node, memory)));
+}
+
+async fn check(node: &Node, memory: &mut Memory) {
+    let Memory { flapping, restored, before } = memory;
+    let (state, now) = (node.state(), node.outside.clock.now());
+    let mut changes = flapping.update(now, node.me, &sight::live(node));
+    let restored = restored.get_or_insert_with(|| state.restored.clone());
+    if state.restored != *restored {
+        for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
+            tracing::debug!(%member, %at, "an operator has ended its quarantine");
+            changes.extend(flapping.forgive(*member).then_some(Change::Ended(*member)));
         }
-        let held = flapping.quarantined();
-        if held != before {
-            let wall = node.outside.clock.wall();
-            node.quarantines.hold(held.iter().map(|(id, one)| (*id, report_of(*id, one, now, wall))).collect());
-            before = held;
-        }
-        for change in changes {
-            tell(&node, change);
-        }
+        *restored = state.restored.clone();
+    }
+    let held = flapping.quarantined();
+    if held != *before {
+        let wall = node.outside.clock.wall();
+        node.quarantines.hold(held.iter().map(|(id, one)| (*id, report_of(*id, one, now, wall))).collect());
+        *before = held;
+    }
+    for change in changes {
+        tell(node, change);
     }
 }
 

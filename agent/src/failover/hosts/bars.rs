@@ -29,6 +29,7 @@ use crate::failover::own_disks::volumes::standing;
 use crate::failover::running::ending::uses;
 use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;
+use crate::node::workers::Wake;
 
 /// How often the VM service is asked for its marks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -50,50 +51,50 @@ fn listed(images: &[Image]) -> String {
 }
 
 impl Failover {
-    /// Never ends.
-    pub(in crate::failover) async fn watch_bars(&self) {
-        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
-        loop {
-            rhythm.tick().await;
-            let (Ok(service), Some(vms)) = (self.node.vms.service(), self.node.vms.vms()) else { continue };
-            let Some(bars) = service.bars().await.ok().filter(|_| self.node.consensus.has_caught_up()) else {
-                continue;
-            };
-            let state = self.node.state();
-            let mut notes = BTreeMap::from_iter(self.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
-            let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
-            notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
-            let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
-            for vm in bars.locked.into_iter().filter(|vm| !has_owner(vm)) {
-                // This cluster may have forgotten that another one runs it, so a person decides about a VM that is here.
-                if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
-                    notes.insert(vm, stray_lock(vm));
-                } else {
-                    self.work(vm, |this| async move { this.end_lock(vm).await });
-                }
+    /// Keeps the VM service's bars in step with the committed state.
+    pub(in crate::failover) fn start_watching_bars(&self) {
+        self.node.start_worker("bars", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.check_bars()));
+    }
+
+    async fn check_bars(&self) {
+        let (Ok(service), Some(vms)) = (self.node.vms.service(), self.node.vms.vms()) else { return };
+        let Some(bars) = service.bars().await.ok().filter(|_| self.node.consensus.has_caught_up()) else {
+            return;
+        };
+        let state = self.node.state();
+        let mut notes = BTreeMap::from_iter(self.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
+        let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
+        notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
+        let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
+        for vm in bars.locked.into_iter().filter(|vm| !has_owner(vm)) {
+            // This cluster may have forgotten that another one runs it, so a person decides about a VM that is here.
+            if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
+                notes.insert(vm, stray_lock(vm));
+            } else {
+                self.work(vm, |this| async move { this.end_lock(vm).await });
             }
-            let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
-            for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, of_other(vm)?))) {
-                let answer = bar.answers.get(&self.node.me);
-                if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
-                    let volumes = bar.volumes.clone();
-                    self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
-                }
-            }
-            for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
-                self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
-            }
-            let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
-            for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !is_restored(vm)) {
-                let Ok(old) = self.old_images(vm).await else { continue };
-                match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
-                    Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
-                    Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(&state, vm, &images)),
-                    _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
-                }
-            }
-            *self.node.vms.bars.lock() = notes.into_values().chain(self.guards.notes()).collect();
         }
+        let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
+        for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, of_other(vm)?))) {
+            let answer = bar.answers.get(&self.node.me);
+            if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
+                let volumes = bar.volumes.clone();
+                self.work(vm, |this| async move { this.bar_here(vm, volumes).await });
+            }
+        }
+        for vm in bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none()) {
+            self.work(vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
+        }
+        let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
+        for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !is_restored(vm)) {
+            let Ok(old) = self.old_images(vm).await else { continue };
+            match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
+                Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
+                Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(&state, vm, &images)),
+                _ => self.work(vm, |this| async move { this.end_reservation(vm).await }),
+            }
+        }
+        *self.node.vms.bars.lock() = notes.into_values().chain(self.guards.notes()).collect();
     }
 
     /// The VMs of this host whose images may be half written by a restore that has no run any more. This node completes

@@ -17,8 +17,8 @@ use tokio::time::sleep;
 
 use crate::decide::failover::hosts::is_barred;
 use crate::failover::{CHECK_INTERVAL, Failover};
-use crate::node::changes::Changes;
 use crate::node::half_written::is_half_written;
+use crate::node::workers::Wake;
 
 /// The pause after a replica could not be barred. `doctor` names the cause, which mostly needs a person.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
@@ -40,23 +40,25 @@ impl Failover {
     }
 
     /// Bars the replicas, one after the other. A host that cannot bar must still be able to fail over, so a failure holds
-    /// no VM's other work up. Never ends.
-    pub(in crate::failover) async fn bar_replicas(&self) {
-        let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
-        while changes.next().await.is_some() {
-            let state = self.node.state();
-            let is_due = |vm: &VmId| {
-                self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me)
-            };
-            for vm in state.replicas.keys().copied().filter(is_due) {
-                let Some(turn) = self.turn_of(vm) else { continue };
-                let barred = self.set_lock(vm, true).await;
-                drop(turn);
-                if let Err(refusal) = barred {
-                    tracing::debug!(%vm, %refusal, "a replica could not be barred from starting yet");
-                    sleep(FAILURE_PAUSE).await;
-                    break;
-                }
+    /// no VM's other work up.
+    pub(in crate::failover) fn start_barring_replicas(&self) {
+        self.node.start_worker("replica-bars", Wake::on_change(CHECK_INTERVAL), self, |this, ()| {
+            Box::pin(this.bar_replicas())
+        });
+    }
+
+    async fn bar_replicas(&self) {
+        let state = self.node.state();
+        let is_due =
+            |vm: &VmId| self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
+        for vm in state.replicas.keys().copied().filter(is_due) {
+            let Some(turn) = self.turn_of(vm) else { continue };
+            let barred = self.set_lock(vm, true).await;
+            drop(turn);
+            if let Err(refusal) = barred {
+                tracing::debug!(%vm, %refusal, "a replica could not be barred from starting yet");
+                sleep(FAILURE_PAUSE).await;
+                break;
             }
         }
     }

@@ -22,6 +22,7 @@ use crate::decide::keep::holds::BRANCH_DAYS;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::Node;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 
 /// The date of a branch that is made now and expires.
 pub(in crate::failover) fn expiry(node: &Node) -> UnixMillis {
@@ -96,29 +97,26 @@ impl Failover {
         self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
     }
 
-    /// Removes the branches that have expired, and ends the runs that a VM has left behind. Never ends.
-    pub(in crate::failover) async fn sweep_folders(&self) {
-        let mut rhythm = self.node.rhythm(Duration::from_millis(self.node.config.testing.minute_ms()));
-        loop {
-            rhythm.tick().await;
-            let locations: Vec<PathBuf> =
-                self.node.config.storage.iter().map(|location| location.path.clone()).collect();
-            let Ok(Found { branches, with_runs, overwritten }) = blocking(move || Ok(found_at(&locations))).await
-            else {
-                continue;
-            };
-            self.sweep_guards(&with_runs, &overwritten).await;
-            let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-            for (vm, branch) in branches.into_iter().filter(|(_, branch)| branch.expires_at.is_some_and(|at| at <= now))
-            {
-                if let Err(refusal) = self.expire(vm, branch, now).await {
-                    tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
-                }
-            }
-            for vm in with_runs.into_iter().filter(|vm| state.replicas.contains(vm) && !state.vm(*vm).is_pinned()) {
-                self.work(vm, |this| async move { this.close_left_runs(vm).await });
+    /// Removes the branches that have expired, and ends the runs that a VM has left behind.
+    pub(in crate::failover) fn start_sweeping(&self) {
+        let wake = Wake::every(Duration::from_millis(self.node.config.testing.minute_ms()));
+        self.node.start_worker("branches", wake, self, |this, ()| Box::pin(this.sweep_folders()));
+    }
+
+    async fn sweep_folders(&self) -> Result<(), Refusal> {
+        let locations: Vec<PathBuf> = self.node.config.storage.iter().map(|location| location.path.clone()).collect();
+        let Found { branches, with_runs, overwritten } = blocking(move || Ok(found_at(&locations))).await?;
+        self.sweep_guards(&with_runs, &overwritten).await;
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        for (vm, branch) in branches.into_iter().filter(|(_, branch)| branch.expires_at.is_some_and(|at| at <= now)) {
+            if let Err(refusal) = self.expire(vm, branch, now).await {
+                tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
             }
         }
+        for vm in with_runs.into_iter().filter(|vm| state.replicas.contains(vm) && !state.vm(*vm).is_pinned()) {
+            self.work(vm, |this| async move { this.close_left_runs(vm).await });
+        }
+        Ok(())
     }
 
     async fn expire(&self, vm: VmId, branch: Branch, now: UnixMillis) -> Result<(), Refusal> {

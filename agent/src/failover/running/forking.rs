@@ -17,7 +17,8 @@ use crate::decide::keep::holds::fork_back_from;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::{CHECK_INTERVAL, Failover, RETRY_PAUSE};
 use crate::node::blocking::blocking;
-use crate::node::changes::Changes;
+use crate::node::workers::Wake;
+use crate::node::workers::contained;
 use crate::send::own;
 
 /// What a copy of a replica has to have.
@@ -33,35 +34,46 @@ fn needs(state: &State, vm: VmId) -> Needs {
     Needs { start: state.runs_from(vm), fork: state.fork_of(vm).map(|fork| fork.number) }
 }
 
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    tasks: JoinSet<(VmId, Option<Needs>)>,
+    busy: BTreeSet<VmId>,
+    met: BTreeMap<VmId, Needs>,
+}
+
 impl Failover {
-    /// Never ends. This takes no VM's turn: a fork may read for long, and a cancel must not wait for that.
-    pub(in crate::failover) async fn keep_forked(&self) {
-        let (mut changes, mut tasks) = (Changes::at(&self.node, CHECK_INTERVAL), JoinSet::new());
-        let (mut busy, mut met) = (BTreeSet::new(), BTreeMap::new());
-        while changes.next().await.is_some() {
-            while let Some(Ok((vm, done))) = tasks.try_join_next() {
-                busy.remove(&vm);
-                met.extend(Option::<Needs>::map(done, |needs| (vm, needs)));
+    /// This takes no VM's turn: a fork may read for long, and a cancel must not wait for that.
+    pub(in crate::failover) fn start_forking(&self) {
+        self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, memory| {
+            Box::pin(this.keep_forked(memory))
+        });
+    }
+
+    async fn keep_forked(&self, memory: &mut Memory) {
+        let Memory { tasks, busy, met } = memory;
+        while let Some(Ok((vm, done))) = tasks.try_join_next() {
+            busy.remove(&vm);
+            met.extend(done.map(|needs| (vm, needs)));
+        }
+        let state = self.node.state();
+        let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
+        met.retain(|vm, _| state.replicas.contains(vm));
+        for replica in copies.filter(|_| state.knows_own_points()) {
+            let (vm, needs) = (replica.vm.id, needs(&state, replica.vm.id));
+            let is_met = needs == met.get(&vm).copied().unwrap_or(Needs { start: None, fork: None });
+            if (is_met && !self.must_fork(&state, replica)) || !busy.insert(vm) {
+                continue;
             }
-            let state = self.node.state();
-            let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
-            met.retain(|vm, _| state.replicas.contains(vm));
-            for replica in copies.filter(|_| state.knows_own_points()) {
-                let (vm, needs) = (replica.vm.id, needs(&state, replica.vm.id));
-                let is_met = needs == met.get(&vm).copied().unwrap_or(Needs { start: None, fork: None });
-                if (is_met && !self.must_fork(&state, replica)) || !busy.insert(vm) {
-                    continue;
+            let (this, replica) = (self.clone(), replica.clone());
+            tasks.spawn(async move {
+                let done = contained(Box::pin(this.fork(&replica, needs))).await.flatten();
+                if let Err(refusal) = &done {
+                    tracing::info!(%vm, %refusal, "the recovery points of a failed-over VM cannot begin yet");
+                    sleep(RETRY_PAUSE).await;
                 }
-                let (this, replica) = (self.clone(), replica.clone());
-                tasks.spawn(async move {
-                    let done = this.fork(&replica, needs).await;
-                    if let Err(refusal) = &done {
-                        tracing::info!(%vm, %refusal, "the recovery points of a failed-over VM cannot begin yet");
-                        sleep(RETRY_PAUSE).await;
-                    }
-                    (vm, done.ok().map(|()| needs))
-                });
-            }
+                (vm, done.ok().map(|()| needs))
+            });
         }
     }
 

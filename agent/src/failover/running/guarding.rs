@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use super::ending::uses;
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 
 /// How often the images of this host's VMs are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -104,16 +105,15 @@ impl Failover {
         Ok(())
     }
 
-    /// Never ends.
-    pub(in crate::failover) async fn watch_points(&self) {
-        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
-        loop {
-            rhythm.tick().await;
-            let Some(reports) = self.node.vms.vms() else { continue };
-            if let Err(refusal) = self.mark_taken_points(&reports).await {
-                tracing::warn!(%refusal, "the write of a VM into a recovery point could not be recorded yet");
-            }
-        }
+    /// Records the writes of VMs into recovery points.
+    pub(in crate::failover) fn start_watching_points(&self) {
+        self.node
+            .start_worker("point-guards", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.check_points()));
+    }
+
+    async fn check_points(&self) -> Result<(), Refusal> {
+        let Some(reports) = self.node.vms.vms() else { return Ok(()) };
+        self.mark_taken_points(&reports).await
     }
 
     /// Marks the files of points that the VMs of these `reports` have as their images.

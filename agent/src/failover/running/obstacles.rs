@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::runs::silent;
 use crate::decide::failover::not_running;
 use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often a failed-over VM or a missing program is checked, so that an installation is noticed quickly.
@@ -27,32 +28,34 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
 impl Failover {
-    /// Checks repeatedly. Never ends.
-    pub(in crate::failover) async fn look_for_obstacles(&self) {
-        let (mut rhythm, mut found) = (self.node.rhythm(CHECK_INTERVAL), BTreeMap::<VmId, Time>::new());
-        loop {
-            rhythm.tick().await;
-            let state = self.node.state();
-            let kept = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
-            self.replicas.obstacles.retain(kept);
-            let now = self.node.outside.clock.now();
-            found.retain(|vm, at| kept(*vm) && now.since(*at) < FOUND_FOR);
-            for replica in state.replicas.values().filter(|replica| kept(replica.vm.id)) {
-                let vm = replica.vm.id;
-                let was_found = found.contains_key(&vm);
-                if state.vm(vm).is_failed_over() {
-                    found.remove(&vm);
-                    self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
-                } else if !was_found {
-                    // The VM may have left before the cluster could commit its definition.
-                    drop(self.share_definition(vm).await);
-                    // If the VM service does not answer, the next round asks again.
-                    let Ok(obstacle) = self.look_for_program(replica).await else { break };
-                    if obstacle.is_none() {
-                        found.insert(vm, now);
-                    }
-                    self.note(replica, obstacle, "replica_not_startable");
+    /// Checks each replica of this node repeatedly.
+    pub(in crate::failover) fn start_finding_obstacles(&self) {
+        self.node.start_worker("obstacles", Wake::every(CHECK_INTERVAL), self, |this, found| {
+            Box::pin(this.look_for_obstacles(found))
+        });
+    }
+
+    async fn look_for_obstacles(&self, found: &mut BTreeMap<VmId, Time>) {
+        let state = self.node.state();
+        let kept = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
+        self.replicas.obstacles.retain(kept);
+        let now = self.node.outside.clock.now();
+        found.retain(|vm, at| kept(*vm) && now.since(*at) < FOUND_FOR);
+        for replica in state.replicas.values().filter(|replica| kept(replica.vm.id)) {
+            let vm = replica.vm.id;
+            let was_found = found.contains_key(&vm);
+            if state.vm(vm).is_failed_over() {
+                found.remove(&vm);
+                self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
+            } else if !was_found {
+                // The VM may have left before the cluster could commit its definition.
+                drop(self.share_definition(vm).await);
+                // If the VM service does not answer, the next round asks again.
+                let Ok(obstacle) = self.look_for_program(replica).await else { break };
+                if obstacle.is_none() {
+                    found.insert(vm, now);
                 }
+                self.note(replica, obstacle, "replica_not_startable");
             }
         }
     }

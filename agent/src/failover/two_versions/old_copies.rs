@@ -9,8 +9,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{OldCopy, Peer};
 use landfall_store::State;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use crate::node::workers::Wake;
 use crate::node::{Node, peers, question};
 
 /// How often a silent site is tried.
@@ -38,21 +39,18 @@ fn due(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
     })
 }
 
-/// Never ends.
-pub(in crate::failover) async fn notify(node: &Node) {
-    let mut answered: BTreeMap<Notice, Instant> = BTreeMap::new();
-    loop {
-        if node.consensus.watch_state().wait_for(|state| due(state).next().is_some()).await.is_err() {
-            std::future::pending::<()>().await;
-        }
-        node.owning().await;
-        answered.retain(|notice, at| at.elapsed() < if notice.runs_here { CLAIM_INTERVAL } else { REPEAT_INTERVAL });
-        let state = node.state();
-        let open: Vec<_> = due(&state).filter(|(notice, _)| !answered.contains_key(notice)).collect();
-        let done = join_all(state.peers.values().map(|peer| notify_site(node, peer, &open))).await.concat();
-        answered.extend(done.into_iter().map(|notice| (notice, Instant::now())));
-        sleep(TRY_INTERVAL).await;
-    }
+/// Has the owner send the notices.
+pub(in crate::failover) fn start(node: &Node) {
+    let wake = Wake::after(TRY_INTERVAL).while_owner().only_if(|state| due(state).next().is_some());
+    node.start_worker("old-copies", wake, node, |node, answered| Box::pin(notify(node, answered)));
+}
+
+async fn notify(node: &Node, answered: &mut BTreeMap<Notice, Instant>) {
+    answered.retain(|notice, at| at.elapsed() < if notice.runs_here { CLAIM_INTERVAL } else { REPEAT_INTERVAL });
+    let state = node.state();
+    let open: Vec<_> = due(&state).filter(|(notice, _)| !answered.contains_key(notice)).collect();
+    let done = join_all(state.peers.values().map(|peer| notify_site(node, peer, &open))).await.concat();
+    answered.extend(done.into_iter().map(|notice| (notice, Instant::now())));
 }
 
 /// Returns those of `all` for which `peer` has given an answer that lasts.

@@ -11,13 +11,14 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, UnknownRight};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::divergence::obey;
 use crate::failover::Failover;
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often the other cluster is asked: each time it commits an entry.
@@ -26,30 +27,26 @@ const ASK_INTERVAL: Duration = Duration::from_secs(3);
 /// How long one round may ask before it begins anew: a cluster that is gone costs its deadline for every VM.
 const ROUND_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Asks about every right that is unknown, until the task is dropped.
-pub async fn reconcile(node: Node) {
-    let mut round = interval(ASK_INTERVAL);
-    round.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        round.tick().await;
-        let mut states = node.consensus.watch_state();
-        if states.wait_for(|state| state.failovers().any(|vm| vm.unknown_right.is_some())).await.is_err() {
-            return;
+/// Has the owner ask about every right that is unknown.
+pub fn start(node: &Node) {
+    let wake =
+        Wake::every(ASK_INTERVAL).while_owner().only_if(|state| state.failovers().any(|vm| vm.unknown_right.is_some()));
+    node.start_worker("unknown-rights", wake, node, |node, ()| Box::pin(reconcile(node)));
+}
+
+async fn reconcile(node: &Node) {
+    let (begun, state) = (Instant::now(), node.state());
+    let mut silent: Vec<Fqdn> = Vec::new();
+    for record in state.failovers() {
+        let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
+        let (Some(mark), Some(to)) = (record.unknown_right, to) else { continue };
+        match reconcile_one(node, &state, vm, mark).await {
+            Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
+            Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
+            Ok(()) => {}
         }
-        node.owning().await;
-        let (begun, state) = (Instant::now(), node.state());
-        let mut silent: Vec<Fqdn> = Vec::new();
-        for record in state.failovers() {
-            let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
-            let (Some(mark), Some(to)) = (record.unknown_right, to) else { continue };
-            match reconcile_one(&node, &state, vm, mark).await {
-                Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
-                Err(refusal) => tracing::debug!(%vm, %refusal, "the right to run it is still unknown"),
-                Ok(()) => {}
-            }
-            if begun.elapsed() > ROUND_DEADLINE {
-                break;
-            }
+        if begun.elapsed() > ROUND_DEADLINE {
+            break;
         }
     }
 }

@@ -20,6 +20,7 @@ use super::passing::{Gathered, Passing};
 use crate::keep::receive::Receiver;
 use crate::keep::replicas::SharedStore;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 use landfall_replica::folder::ReplicaStore;
 
@@ -37,6 +38,13 @@ pub type Allowed<'a> = &'a (dyn Fn() -> Result<(), Refusal> + Sync);
 
 /// The assignment and the members with which this node last reconciled a replica.
 type Settled = (Epoch, BTreeSet<MemberId>);
+
+/// What the worker remembers between its steps.
+#[derive(Default)]
+struct Memory {
+    settled: BTreeMap<VmId, Settled>,
+    failed: BTreeMap<VmId, Instant>,
+}
 
 impl Receiver {
     /// Completes the fully staged change set in `store`. Once each node of the in-sync set has it or has left the set
@@ -148,39 +156,36 @@ impl Receiver {
         }
     }
 
-    /// Reconciles each replica that this node comes to hold, until the task is dropped.
-    pub async fn reconcile_held(self) {
-        let mut rhythm = self.node.rhythm(CHECK_INTERVAL);
-        let mut states = self.node.consensus.watch_state();
-        let mut settled: BTreeMap<VmId, Settled> = BTreeMap::new();
-        let mut failed: BTreeMap<VmId, Instant> = BTreeMap::new();
-        loop {
-            tokio::select! {
-                _ = rhythm.tick() => {}
-                changed = states.changed() => if changed.is_err() { return },
+    /// Reconciles each replica that this node comes to hold.
+    pub fn start_worker(&self) {
+        self.node.start_worker("held-replicas", Wake::on_commit(CHECK_INTERVAL), self, |this, memory| {
+            Box::pin(this.reconcile_held(memory))
+        });
+    }
+
+    async fn reconcile_held(&self, memory: &mut Memory) {
+        let Memory { settled, failed } = memory;
+        let state = self.node.state();
+        let holds = |replica: &Replica| {
+            replica.holder == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
+        };
+        settled.retain(|vm, _| state.replicas.get(vm).is_some_and(holds));
+        failed.retain(|_, at| at.elapsed() < REST);
+        for replica in state.replicas.values().filter(|replica| holds(replica)) {
+            let (vm, now) = (replica.vm.id, (replica.epoch, replica.in_sync.clone()));
+            if failed.contains_key(&vm) {
+                continue;
             }
-            let state = self.node.state();
-            let holds = |replica: &Replica| {
-                replica.holder == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
-            };
-            settled.retain(|vm, _| state.replicas.get(vm).is_some_and(holds));
-            failed.retain(|_, at| at.elapsed() < REST);
-            for replica in state.replicas.values().filter(|replica| holds(replica)) {
-                let (vm, now) = (replica.vm.id, (replica.epoch, replica.in_sync.clone()));
-                if failed.contains_key(&vm) {
-                    continue;
-                }
-                let is_notified = !self.pending.take_unnotified(vm);
-                if is_notified && settled.get(&vm) == Some(&now) {
-                    continue;
-                }
-                match self.reconcile_one(replica).await {
-                    Ok(()) => drop(settled.insert(vm, now)),
-                    Err(refusal) => {
-                        tracing::debug!(%vm, %refusal, "a replica on this host could not be brought up to date yet");
-                        settled.remove(&vm);
-                        failed.insert(vm, Instant::now());
-                    }
+            let is_notified = !self.pending.take_unnotified(vm);
+            if is_notified && settled.get(&vm) == Some(&now) {
+                continue;
+            }
+            match self.reconcile_one(replica).await {
+                Ok(()) => drop(settled.insert(vm, now)),
+                Err(refusal) => {
+                    tracing::debug!(%vm, %refusal, "a replica on this host could not be brought up to date yet");
+                    settled.remove(&vm);
+                    failed.insert(vm, Instant::now());
                 }
             }
         }

@@ -12,6 +12,7 @@ use crate::decide::keep::copies::{self, Ledger, Site, Step};
 use crate::decide::keep::placement::{self, Candidate, NodeState};
 use crate::node::Node;
 use crate::node::sight;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
 /// How often the owner checks.
@@ -20,38 +21,33 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// What separates this choice from every other one of an owner.
 const DRAW: &str = "landfall 2026 another copy draw";
 
-/// Keeps the copies for as long as this agent owns the CAP.
-pub async fn reconcile(node: Node) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut ledger = Ledger::default();
-    loop {
-        rhythm.tick().await;
-        if node.owner.acting().is_none() {
-            ledger = Ledger::default();
-            node.owning().await;
+/// Has the owner keep the copies.
+pub fn start(node: &Node) {
+    let wake = Wake::every(CHECK_INTERVAL).per_tenure();
+    node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile(node, ledger)));
+}
+
+async fn reconcile(node: &Node, ledger: &mut Ledger) {
+    let state = node.state();
+    let settings = state.resolved_settings();
+    ledger.update(state.replicas.values(), node.outside.clock.now());
+    let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
+    // No replica in particular: how the members are, whatever room they have.
+    let members = sight::candidates(node, VmId(uuid::Uuid::nil()));
+    for replica in state.replicas.values() {
+        let unfit = ledger.unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
+        let lost = replica.in_sync.iter().any(|member| down.contains(member));
+        if !copies::is_short(replica, settings.copies) && unfit.is_empty() && !lost {
             continue;
         }
-        let state = node.state();
-        let settings = state.resolved_settings();
-        ledger.update(state.replicas.values(), node.outside.clock.now());
-        let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
-        // No replica in particular: how the members are, whatever room they have.
-        let members = sight::candidates(&node, VmId(uuid::Uuid::nil()));
-        for replica in state.replicas.values() {
-            let unfit = ledger.unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
-            let lost = replica.in_sync.iter().any(|member| down.contains(member));
-            if !copies::is_short(replica, settings.copies) && unfit.is_empty() && !lost {
-                continue;
-            }
-            let candidates = candidates(&node, replica, &down);
-            let resting = ledger.resting(replica.vm.id);
-            let site = Site { candidates: &candidates, down: &down, unfit: &unfit, resting: &resting };
-            let promoted = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
-            let seed = sight::draw(&state, replica.vm.id, DRAW);
-            let (step, passed_over) = copies::next(replica, settings.copies, promoted, site, seed);
-            if let Some(step) = step {
-                carry_out(&node, &state, replica, step, &passed_over).await;
-            }
+        let candidates = candidates(node, replica, &down);
+        let resting = ledger.resting(replica.vm.id);
+        let site = Site { candidates: &candidates, down: &down, unfit: &unfit, resting: &resting };
+        let promoted = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
+        let seed = sight::draw(&state, replica.vm.id, DRAW);
+        let (step, passed_over) = copies::next(replica, settings.copies, promoted, site, seed);
+        if let Some(step) = step {
+            carry_out(node, &state, replica, step, &passed_over).await;
         }
     }
 }

@@ -18,9 +18,9 @@ use super::Replicas;
 use super::stored::{STAT_BLOCK, Stored, all_at, size_of};
 use crate::decide::keep::leftover::{self, FileStatus, Files, Uses};
 use crate::decide::keep::placement::is_outdated;
-use crate::node::Node;
 use crate::node::answers::fits;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 use landfall_replica::image::qcow2;
 use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, ImageFormat, VmReport};
@@ -114,23 +114,26 @@ impl Replicas {
 /// How often the replicas are measured: a line of a gigabit fills some tens of GiB meanwhile.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Reports to the cluster how much room each replica held here takes, until the membership ends.
-pub async fn measure(node: Node, replicas: Replicas) {
-    let mut rhythm = node.rhythm(MEASURE_INTERVAL);
-    loop {
-        rhythm.tick().await;
-        let state = node.state();
-        let held = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
-        for replica in held.filter(|_| state.level >= Level(2)) {
-            let (vm, epoch) = (replica.vm.id, replica.epoch);
-            let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
-            let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };
-            if !is_outdated(replica.allocated.0, bytes) {
-                continue;
-            }
-            if let Err(refusal) = node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await {
-                tracing::debug!(%vm, %refusal, "the size of a replica is not committed yet");
-            }
+/// Reports to the cluster how much room each replica held here takes.
+pub fn start(replicas: &Replicas) {
+    replicas.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), replicas, |replicas, ()| {
+        Box::pin(measure(replicas))
+    });
+}
+
+async fn measure(replicas: &Replicas) {
+    let node = replicas.node();
+    let state = node.state();
+    let held = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
+    for replica in held.filter(|_| state.level >= Level(2)) {
+        let (vm, epoch) = (replica.vm.id, replica.epoch);
+        let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
+        let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };
+        if !is_outdated(replica.allocated.0, bytes) {
+            continue;
+        }
+        if let Err(refusal) = node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await {
+            tracing::debug!(%vm, %refusal, "the size of a replica is not committed yet");
         }
     }
 }

@@ -11,13 +11,13 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::decide::keep::leftover::{self, Files};
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
@@ -28,23 +28,26 @@ use landfall_vm::service::VmRole;
 /// The time between sweeps: a fraction of the grace, and long enough to read each replica's manifest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Removes superseded files of this node, until the task is dropped.
-pub async fn run(node: Node, replicas: Replicas) {
-    let mut rhythm = interval(CHECK_INTERVAL);
-    rhythm.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut superseded = BTreeMap::new();
-    loop {
-        rhythm.tick().await;
-        for location in &node.config.storage {
-            let path = location.path.clone();
-            match blocking(move || clear(&path, REMOVED)).await {
-                Ok(0) => {}
-                Ok(bytes) => tracing::info!(location = %location.name, bytes, "finished removing files"),
-                Err(refusal) => tracing::warn!(location = %location.name, %refusal, "files not removed"),
-            }
+/// Removes the superseded files of this node.
+pub fn start(replicas: &Replicas) {
+    replicas.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), replicas, |replicas, superseded| {
+        Box::pin(remove_all(replicas, superseded))
+    });
+}
+
+async fn remove_all(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
+    let node = replicas.node();
+    let mut outcome = Ok(());
+    for location in &node.config.storage {
+        let path = location.path.clone();
+        match blocking(move || clear(&path, REMOVED)).await {
+            Ok(0) => {}
+            Ok(bytes) => tracing::info!(location = %location.name, bytes, "finished removing files"),
+            Err(refusal) => outcome = Err(refusal),
         }
-        sweep(&node, &replicas, &mut superseded).await;
     }
+    sweep(node, replicas, superseded).await;
+    outcome
 }
 
 /// Checks each replica that this node does not receive. `superseded` says since when its files have been so.

@@ -22,6 +22,7 @@ use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::proofs::Damage;
@@ -218,25 +219,24 @@ impl Replicas {
     }
 
     /// Tries again to repair what stayed damaged: the other copy could not be reached, or somebody read the files.
-    /// Never ends.
-    pub(crate) async fn mend_all(&self) {
-        let mut rhythm = self.node().rhythm(CHECK_INTERVAL);
-        let mut tried: BTreeMap<VmId, Instant> = BTreeMap::new();
-        loop {
-            rhythm.tick().await;
-            let state = self.node().state();
-            tried.retain(|vm, at| at.elapsed() < AGAIN_AFTER && self.has_points_in(*vm, PointState::Damaged));
-            let kept = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-            let damaged = kept.filter(|replica| self.has_points_in(replica.vm.id, PointState::Damaged));
-            let damaged: Vec<Replica> = damaged.cloned().collect();
-            for replica in &damaged {
-                if tried.contains_key(&replica.vm.id) {
-                    continue;
-                }
-                tried.insert(replica.vm.id, Instant::now());
-                if let Err(refusal) = self.mend_known(replica).await {
-                    tracing::info!(vm = %replica.vm.id, %refusal, "the damage cannot be repaired now");
-                }
+    pub(crate) fn start_mending(&self) {
+        self.node
+            .start_worker("mending", Wake::every(CHECK_INTERVAL), self, |this, tried| Box::pin(this.mend_all(tried)));
+    }
+
+    async fn mend_all(&self, tried: &mut BTreeMap<VmId, Instant>) {
+        let state = self.node().state();
+        tried.retain(|vm, at| at.elapsed() < AGAIN_AFTER && self.has_points_in(*vm, PointState::Damaged));
+        let kept = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
+        let damaged = kept.filter(|replica| self.has_points_in(replica.vm.id, PointState::Damaged));
+        let damaged: Vec<Replica> = damaged.cloned().collect();
+        for replica in &damaged {
+            if tried.contains_key(&replica.vm.id) {
+                continue;
+            }
+            tried.insert(replica.vm.id, Instant::now());
+            if let Err(refusal) = self.mend_known(replica).await {
+                tracing::info!(vm = %replica.vm.id, %refusal, "the damage cannot be repaired now");
             }
         }
     }

@@ -28,16 +28,12 @@ fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
 }
 
 impl Replicas {
-    /// Keeps the VM service's registrations in step with the committed state, reads points back and repairs them, as
-    /// long as there is a committed state.
-    pub async fn run(self) {
-        let (scrubbing, mending) = (self.clone(), self.clone());
-        tokio::select! {
-            () = scrubbing.scrub() => {}
-            () = mending.mend_all() => {}
-            () = mending.merge_all() => {}
-            () = self.keep_registered() => {}
-        }
+    /// Starts the workers that read points back, repair and merge them, and register replicas with the VM service.
+    pub fn start_workers(&self) {
+        self.start_scrubbing();
+        self.start_mending();
+        self.node.start_loop("merging", self, |this| async move { this.merge_all().await });
+        self.node.start_loop("registrations", self, Self::keep_registered);
     }
 
     async fn keep_registered(self) {

@@ -13,6 +13,7 @@ use super::Replicas;
 use super::proving::{CHECK_INTERVAL, Pace, is_busy};
 use crate::decide::keep::points::due;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 
 /// What a slice reads of one point at most. Replication waits for a slice, which in turn pins nothing: a pin that lasted
 /// for days would keep old points from going.
@@ -43,13 +44,13 @@ impl Unread {
 }
 
 impl Replicas {
-    /// Reads back what is due, one replica at a time, at `scrub_rate`. Never ends.
-    pub async fn scrub(&self) {
-        let mut rhythm = self.node().rhythm(CHECK_INTERVAL);
-        loop {
-            rhythm.tick().await;
-            while self.scrub_next().await {}
-        }
+    /// Reads back what is due, one replica at a time, at `scrub_rate`.
+    pub fn start_scrubbing(&self) {
+        self.node.start_worker("scrubbing", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.scrub()));
+    }
+
+    async fn scrub(&self) {
+        while self.scrub_next().await {}
     }
 
     /// Whether a slice was read, so that the next one may follow.

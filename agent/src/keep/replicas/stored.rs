@@ -14,9 +14,8 @@ use landfall_proto::model::Replica;
 use tokio::time::Instant;
 
 use crate::keep::replicas::Replicas;
-use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::node::changes::Changes;
+use crate::node::workers::Wake;
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
 use landfall_replica::folder::layout::MANIFEST;
@@ -109,20 +108,23 @@ fn name_in(folder: &Path) -> Option<String> {
     small.then(|| fs::read_to_string(file).ok()).flatten()
 }
 
-/// Keeps the name of each VM beside the files of its replica here, until the membership ends.
-pub async fn write_names(node: Node, replicas: Replicas) {
-    let mut written: BTreeMap<VmId, (String, Instant)> = BTreeMap::new();
-    let mut changes = Changes::at(&node, CHECK_INTERVAL);
-    while changes.next().await.is_some() {
-        let state = node.state();
-        // A copy may have come into the folder's place, without a name.
-        written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
-        for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
-            let name = replica.vm.name.as_str();
-            let stands = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
-            if !stands && write_name(&replicas, replica).await {
-                written.insert(replica.vm.id, (name.to_owned(), Instant::now()));
-            }
+/// Keeps the name of each VM beside the files of its replica here.
+pub fn start(replicas: &Replicas) {
+    replicas.node().start_worker("replica-names", Wake::on_change(CHECK_INTERVAL), replicas, |replicas, written| {
+        Box::pin(write_names(replicas, written))
+    });
+}
+
+async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, Instant)>) {
+    let node = replicas.node();
+    let state = node.state();
+    // A copy may have come into the folder's place, without a name.
+    written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
+    for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
+        let name = replica.vm.name.as_str();
+        let stands = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
+        if !stands && write_name(replicas, replica).await {
+            written.insert(replica.vm.id, (name.to_owned(), Instant::now()));
         }
     }
 }

@@ -23,6 +23,7 @@ pub use self::give::{CopyOrder, give};
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 use landfall_replica::folder::{Import, leftover};
 
@@ -58,13 +59,17 @@ impl Purpose {
     }
 }
 
-/// Copies the replicas that are assigned to this node, until the task is dropped. A transfer of the holder's role never
-/// waits for an additional copy.
-pub async fn run(node: Node, replicas: Replicas) {
-    clear(&node).await;
-    let (hold, join) =
-        (Box::pin(copy_all(&node, &replicas, Purpose::Hold)), Box::pin(copy_all(&node, &replicas, Purpose::Join)));
-    tokio::join!(hold, join);
+/// Has the replicas copied that are assigned to this node. A transfer of the holder's role never waits for an additional copy.
+pub async fn start(replicas: Replicas) {
+    let node = replicas.node();
+    clear(node).await;
+    let wake = Wake::on_commit(CHECK_INTERVAL);
+    node.start_worker("moves", wake, &replicas, |replicas, failures| {
+        Box::pin(copy_next(replicas, Purpose::Hold, failures))
+    });
+    node.start_worker("copying", wake, &replicas, |replicas, failures| {
+        Box::pin(copy_next(replicas, Purpose::Join, failures))
+    });
 }
 
 /// Removes the remains of copies that the agent's last exit interrupted.
@@ -77,41 +82,32 @@ async fn clear(node: &Node) {
     }
 }
 
-/// Copies the replicas that are to be copied to this node for one purpose, one after the other, until the task is
-/// dropped.
-async fn copy_all(node: &Node, replicas: &Replicas, purpose: Purpose) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
-    let mut state = node.consensus.watch_state();
-    let mut failures: BTreeMap<(VmId, Position), Tries> = BTreeMap::new();
-    loop {
-        tokio::select! {
-            _ = rhythm.tick() => {}
-            changed = state.changed() => if changed.is_err() { return },
-        }
-        let now = node.state();
-        // The one with the fewest failures: one that cannot be copied must not keep others from it.
-        let tried = |replica: &&Replica| {
-            let begun = replica.copying_since(node.me).unwrap_or_default();
-            failures.get(&(replica.vm.id, begun)).map_or(0, |tries| tries.count)
-        };
-        let wanted = now.replicas.values().filter(|replica| purpose.wants(replica, node.me)).min_by_key(tried);
-        let Some(replica) = wanted.cloned() else {
-            failures.clear();
-            continue;
-        };
+/// Copies one of the replicas that are to be copied to this node for `purpose`.
+async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMap<(VmId, Position), Tries>) {
+    let node = replicas.node();
+    let now = node.state();
+    // The one with the fewest failures: one that cannot be copied must not keep others from it.
+    let tried = |replica: &&Replica| {
         let begun = replica.copying_since(node.me).unwrap_or_default();
-        let before = failures.get(&(replica.vm.id, begun)).copied().unwrap_or_default();
-        let copying = take::Copying { node, replicas, replica: &replica, purpose, anew: before.anew };
-        if let Err(refusal) = Box::pin(copying.take()).await {
-            discard(replicas, &replica).await;
-            let (count, anew) = (before.count + 1, before.anew || blames_files(&refusal));
-            failures.insert((replica.vm.id, begun), Tries { count, anew });
-            tracing::warn!(vm = %replica.vm.name, %refusal, tries = count, "copying a replica here failed");
-            if count >= TRIES_MAX {
-                give_up(node, &replica, purpose, &refusal).await;
-            }
-            sleep(RETRY_PAUSE).await;
+        failures.get(&(replica.vm.id, begun)).map_or(0, |tries| tries.count)
+    };
+    let wanted = now.replicas.values().filter(|replica| purpose.wants(replica, node.me)).min_by_key(tried);
+    let Some(replica) = wanted.cloned() else {
+        failures.clear();
+        return;
+    };
+    let begun = replica.copying_since(node.me).unwrap_or_default();
+    let before = failures.get(&(replica.vm.id, begun)).copied().unwrap_or_default();
+    let copying = take::Copying { node, replicas, replica: &replica, purpose, anew: before.anew };
+    if let Err(refusal) = Box::pin(copying.take()).await {
+        discard(replicas, &replica).await;
+        let (count, anew) = (before.count + 1, before.anew || blames_files(&refusal));
+        failures.insert((replica.vm.id, begun), Tries { count, anew });
+        tracing::warn!(vm = %replica.vm.name, %refusal, tries = count, "copying a replica here failed");
+        if count >= TRIES_MAX {
+            give_up(node, &replica, purpose, &refusal).await;
         }
+        sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -25,7 +25,7 @@ const ASKED_AT_A_TIME: usize = 16;
 
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
-    let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
+    let asked = state.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
         let notes = notes::of_member(node, member.id, vm, DEADLINE).await;
         notes.into_iter().map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
     });
@@ -53,7 +53,8 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
             Note::HOST => (at.to_string(), message),
             _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {at}: {message}")),
         };
-        Finding { level: Severity::Warning, code, about, message, remedy }
+        let level = if code == "worker_panicked" { Severity::Critical } else { Severity::Warning };
+        Finding { level, code, about, message, remedy }
     };
     let (notes, elsewhere) = tokio::join!(collect(node, None), obstacles_elsewhere(node, &state));
     notes.into_iter().filter(counts).map(finding).chain(elsewhere).collect()

@@ -1,0 +1,165 @@
+//! Restarts a worker after a panic, and tells `doctor` which workers are unwell.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal, planted};
+use landfall_vm::instant::Note;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+/// The pause before a restart, which doubles with each panic in a row.
+const BACK_OFF_FIRST: Duration = Duration::from_secs(1);
+const BACK_OFF_MOST: Duration = Duration::from_secs(60);
+/// For how long `doctor` names a panic: over a weekend.
+const PANIC_SHOWN: Duration = Duration::from_secs(3 * 24 * 3600);
+/// Failures that end sooner are no finding.
+const FAILURE_PATIENCE: Duration = Duration::from_secs(300);
+
+/// The health of an agent's workers, by their names. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Supervisor(Arc<Mutex<BTreeMap<&'static str, Health>>>);
+
+#[derive(Debug, Default)]
+struct Health {
+    last_panic: Option<Incident>,
+    /// The first of the failures in a row, with the words of the last.
+    failing: Option<Incident>,
+}
+
+#[derive(Debug)]
+struct Incident {
+    at: Instant,
+    refusal: Refusal,
+}
+
+/// Turns a panic of `work` into a refusal, so that it ends nothing else.
+pub async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
+    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+        Refusal::new(Class::Failed, "internal", format!("internal error {}", quoted(text.unwrap_or_default())))
+            .remedy("report this with the agent's log: `journalctl -u landfall`")
+    })
+}
+
+impl Supervisor {
+    /// Runs the worker `name` until it returns, and again after each panic.
+    pub fn supervise<C, F>(
+        &self,
+        name: &'static str,
+        context: &C,
+        run: impl Fn(C) -> F + Send + 'static,
+    ) -> BoxFuture<'static, ()>
+    where
+        C: Clone + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let context = context.clone();
+        self.clone().keep_running(name, Box::new(move || run(context.clone()).boxed())).boxed()
+    }
+
+    async fn keep_running(self, name: &'static str, start: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) {
+        let mut back_off = BACK_OFF_FIRST;
+        loop {
+            self.record_step(name, None);
+            let started = Instant::now();
+            let Err(refusal) = Self::run_once(name, start()).await else { return };
+            tracing::error!(worker = name, %refusal, "a worker has panicked, and is restarted");
+            self.0.lock().entry(name).or_default().last_panic = Some(Incident { at: Instant::now(), refusal });
+            if started.elapsed() > BACK_OFF_MOST {
+                back_off = BACK_OFF_FIRST;
+            }
+            sleep(back_off).await;
+            back_off = (2 * back_off).min(BACK_OFF_MOST);
+        }
+    }
+
+    /// Runs the worker `name` without a restart. The refusal is its panic.
+    pub async fn run_once(name: &'static str, work: BoxFuture<'static, ()>) -> Result<(), Refusal> {
+        contained(Box::pin(async move {
+            planted::panic_in(name);
+            work.await;
+        }))
+        .await
+    }
+
+    /// Records how a step has ended. A missing quorum or a silent host has a finding of its own.
+    pub(super) fn record_step(&self, name: &'static str, failure: Option<Refusal>) {
+        if let Some(refusal) = &failure {
+            tracing::debug!(worker = name, %refusal, "a step has failed");
+        }
+        let mut all = self.0.lock();
+        let failing = &mut all.entry(name).or_default().failing;
+        *failing = failure.filter(|refusal| refusal.class != Class::Unreachable).map(|refusal| {
+            if failing.is_none() {
+                tracing::warn!(worker = name, %refusal, "a step has failed, and is tried again");
+            }
+            Incident { at: failing.as_ref().map_or_else(Instant::now, |first| first.at), refusal }
+        });
+    }
+
+    /// The findings for `doctor`.
+    pub fn notes(&self) -> Vec<Note> {
+        let mut notes = Vec::new();
+        for (name, Health { last_panic, failing }) in self.0.lock().iter() {
+            notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_SHOWN).map(|last| Note {
+                vm: Note::HOST,
+                code: "worker_panicked".to_owned(),
+                message: format!("the agent's worker '{name}' was restarted after the {}", last.refusal.message),
+                remedy: "report this with that host's `journalctl -u landfall`; `systemctl restart landfall` there ends \
+                         this finding, and leaves the VMs running"
+                    .to_owned(),
+            }));
+            notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_PATIENCE).map(|first| Note {
+                vm: Note::HOST,
+                code: "worker_failing".to_owned(),
+                message: format!("the agent's worker '{name}' keeps failing: {}", first.refusal.message),
+                remedy:
+                    first.refusal.remedy.as_deref().unwrap_or("read that host's `journalctl -u landfall`").to_owned(),
+            }));
+        }
+        notes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_that_panics_is_restarted_ever_later_and_named_for_days() {
+        let supervisor = Supervisor::default();
+        let begun = Instant::now();
+        let starts = Arc::new(Mutex::new(Vec::new()));
+        let worker = supervisor.supervise("merging", &starts, move |starts| async move {
+            starts.lock().push(begun.elapsed().as_secs());
+            assert!(starts.lock().len() > 8, "too early");
+        });
+        worker.await;
+        assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+        let message = "the agent's worker 'merging' was restarted after the internal error 'too early'";
+        assert_eq!(supervisor.notes()[0].message, message);
+        sleep(PANIC_SHOWN).await;
+        assert_eq!(supervisor.notes(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_is_named_once_its_failures_last_and_until_it_succeeds() {
+        let supervisor = Supervisor::default();
+        for _ in 0..5 {
+            supervisor.record_step("leftovers", Some(Refusal::new(Class::Failed, "io_error", "the disk fails")));
+            supervisor.record_step("levels", Some(Refusal::new(Class::Unreachable, "no_quorum", "no owner")));
+            assert_eq!(supervisor.notes(), []);
+            sleep(FAILURE_PATIENCE / 5).await;
+        }
+        let messages: Vec<String> = supervisor.notes().into_iter().map(|note| note.message).collect();
+        assert_eq!(messages, ["the agent's worker 'leftovers' keeps failing: the disk fails"]);
+        supervisor.record_step("leftovers", None);
+        assert_eq!(supervisor.notes(), []);
+    }
+}

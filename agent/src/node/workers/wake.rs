@@ -1,0 +1,146 @@
+//! When a worker takes its next step.
+
+use std::time::Duration;
+
+use landfall_store::State;
+use tokio::time::{Interval, sleep};
+
+use crate::node::Node;
+use crate::node::changes::Changes;
+
+/// What wakes a worker. Its first step comes immediately.
+#[derive(Clone, Copy)]
+pub struct Wake {
+    trigger: Trigger,
+    interval: Duration,
+    role: Role,
+    condition: fn(&State) -> bool,
+    skips_first: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Trigger {
+    Tick,
+    Pause,
+    Commit,
+    Change,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Member,
+    Owner,
+    Tenure,
+}
+
+impl Wake {
+    fn new(trigger: Trigger, interval: Duration) -> Self {
+        Self { trigger, interval, role: Role::Member, condition: |_| true, skips_first: false }
+    }
+
+    /// Once in each `interval`.
+    pub fn every(interval: Duration) -> Self {
+        Self::new(Trigger::Tick, interval)
+    }
+
+    /// After a `pause` from the end of the last step.
+    pub fn after(pause: Duration) -> Self {
+        Self::new(Trigger::Pause, pause)
+    }
+
+    /// At each commit, and once in each `interval`.
+    pub fn on_commit(interval: Duration) -> Self {
+        Self::new(Trigger::Commit, interval)
+    }
+
+    /// The same, and at each report of the VM service.
+    pub fn on_change(interval: Duration) -> Self {
+        Self::new(Trigger::Change, interval)
+    }
+
+    /// Only while this node owns the CAP.
+    pub fn while_owner(self) -> Self {
+        Self { role: Role::Owner, ..self }
+    }
+
+    /// The same, and the worker's memory ends with the tenure.
+    pub fn per_tenure(self) -> Self {
+        Self { role: Role::Tenure, ..self }
+    }
+
+    /// Only while the committed state meets the `condition`.
+    pub fn only_if(self, condition: fn(&State) -> bool) -> Self {
+        Self { condition, ..self }
+    }
+
+    /// Without the immediate first step.
+    pub fn not_at_start(self) -> Self {
+        Self { skips_first: true, ..self }
+    }
+}
+
+enum Timer {
+    Ticks(Interval),
+    Pauses { is_first: bool },
+    Changes(Changes),
+}
+
+/// Waits as a [`Wake`] says.
+pub(super) struct Waker {
+    node: Node,
+    name: &'static str,
+    wake: Wake,
+    timer: Timer,
+}
+
+/// A step is due.
+pub(super) struct Woken {
+    /// Whether the worker's memory is that of an earlier tenure.
+    pub starts_afresh: bool,
+}
+
+impl Waker {
+    pub fn new(node: &Node, name: &'static str, wake: Wake) -> Self {
+        let timer = match wake.trigger {
+            Trigger::Tick => Timer::Ticks(node.rhythm(wake.interval)),
+            Trigger::Pause => Timer::Pauses { is_first: true },
+            Trigger::Commit => Timer::Changes(Changes::at(node, wake.interval).without_reports()),
+            Trigger::Change => Timer::Changes(Changes::at(node, wake.interval)),
+        };
+        Self { node: node.clone(), name, wake, timer }
+    }
+
+    /// `None` once the consensus has ended.
+    pub async fn next(&mut self) -> Option<Woken> {
+        if std::mem::take(&mut self.wake.skips_first) {
+            self.tick().await?;
+        }
+        self.tick().await?;
+        let Self { node, name, wake, .. } = self;
+        let Wake { role, condition, .. } = *wake;
+        let mut starts_afresh = false;
+        loop {
+            let lacks_role = role != Role::Member && node.owner.acting().is_none();
+            if !lacks_role && condition(&node.state()) {
+                return Some(Woken { starts_afresh });
+            }
+            // A worker that has nothing to do is not failing.
+            node.supervisor.record_step(name, None);
+            node.consensus.watch_state().wait_for(|state| condition(state)).await.ok()?;
+            if lacks_role {
+                starts_afresh = role == Role::Tenure;
+                node.owning().await;
+            }
+        }
+    }
+
+    async fn tick(&mut self) -> Option<()> {
+        match &mut self.timer {
+            Timer::Ticks(ticks) => _ = ticks.tick().await,
+            Timer::Pauses { is_first } if *is_first => *is_first = false,
+            Timer::Pauses { .. } => sleep(self.wake.interval).await,
+            Timer::Changes(changes) => drop(changes.next().await?),
+        }
+        Some(())
+    }
+}

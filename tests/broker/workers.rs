@@ -1,0 +1,48 @@
+//! Panics that are planted in the agent's workers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_kit::process::{Cluster, NodeSpec, VmFolder, eventually, pair};
+
+const LONG: Duration = Duration::from_secs(120);
+
+fn site(name: &str, mut node: NodeSpec, panics_in: &str) -> Cluster {
+    node.environment.push(("LANDFALL_PLANTED_PANIC".to_owned(), panics_in.to_owned()));
+    let cluster =
+        Cluster::of(env!("CARGO_BIN_EXE_landfall"), name, &format!("{name}.contoso.test")).spec(node).create();
+    cluster.start_agents();
+    cluster
+}
+
+#[test]
+fn doctor_names_each_worker_that_has_panicked_and_the_sites_work_on() {
+    let [p, r] = ["p", "r"].map(|name| site(name, NodeSpec::new(&format!("{name}1")), "!lease"));
+    p.form();
+    r.form();
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let guest = VmFolder::new("mail").command(["/bin/sleep", "3600"]).disk("vda", 1 << 20, 1);
+    guest.create_in(&p.first().vm_path()).unwrap();
+    eventually(LONG, "a replica", || p.first().try_cli(["vm", "enable", "mail", "--to", r.cap(), "--timeout", "60s"]));
+    r.first().cli(["failover", "unplanned", "mail", "--force", "--yes"]);
+
+    let log = r.first().log();
+    let planted: BTreeSet<&str> = log.lines().filter_map(|line| line.strip_prefix("planted in ")).collect();
+    assert!(planted.len() > 50 && planted.contains("failovers"), "{planted:?}");
+    eventually(LONG, "a critical finding for each", || {
+        let said = r.first().call(["doctor"]).stdout;
+        let is_named = |name: &&&str| {
+            said.lines().any(|line| line.contains("critical") && line.contains(&format!("worker '{name}'")))
+        };
+        planted.iter().find(|name| !is_named(name)).map_or(Ok(()), |name| Err(format!("{name}: {said}")))
+    });
+}
+
+#[test]
+fn a_panic_of_the_lease_ends_the_agent() {
+    let p = site("p", NodeSpec::new("p1"), "lease");
+    p.first().call(["cluster", "init", "--name", "p", "--cap", p.cap()]);
+    assert_eq!(eventually(LONG, "the agent to end", || p.first().exit_status()).code(), Some(1));
+    assert!(p.first().log().contains("its lease has failed"), "{}", p.first().log_tail());
+}
