@@ -1,7 +1,7 @@
 //! Carries out failovers: each node does its part of what is committed.
 //!
-//! A command only commits a request. At every node, this task polls the committed state and does what is missing, one
-//! VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
+//! A command only commits a request. At every node, `tasks` does what the committed state still lacks, one task
+//! a VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
 //!
 //! | folder | what happens there |
 //! |---|---|
@@ -35,9 +35,10 @@ pub mod leaving;
 mod own_disks;
 mod reversal;
 pub mod running;
+mod tasks;
 pub mod two_versions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +55,7 @@ use landfall_proto::model::{Command, FailoverStep, Outcome, PromotionId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use crate::decide::failover::next_task::Task;
 use crate::keep::replicas::Replicas;
 use crate::node::Node;
 use crate::node::workers::Wake;
@@ -78,10 +80,12 @@ pub struct Failover {
     replicas: Replicas,
     senders: Senders,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
+    /// The task whose fault each VM shows.
+    fault_owners: Arc<Mutex<BTreeMap<VmId, Task>>>,
     /// Runs that are in their wanted state, and whether they are final.
     settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Completed failovers elsewhere whose point alone is listed here, too.
-    kept: Arc<Mutex<BTreeSet<PromotionId>>>,
+    kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
     turns: Arc<Semaphore>,
     locks: hosts::locks::Locks,
     strays: hosts::strays::Strays,
@@ -101,6 +105,7 @@ impl Failover {
             replicas,
             senders,
             busy: Arc::default(),
+            fault_owners: Arc::default(),
             settled: Arc::default(),
             kept: Arc::default(),
             turns: Arc::new(Semaphore::new(SERVICE_TURNS)),
@@ -132,54 +137,10 @@ impl Failover {
             .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
     }
 
-    async fn reconcile(&self) {
-        let now = self.node.state();
-        self.reconcile_locks(&now);
-        self.reconcile_strays(&now);
-        let tests = self.reconcile_runs(&now);
-        self.reconcile_kept(&now);
-        self.reconcile_departures(&now);
-        self.reconcile_reversals(&now);
-        self.reconcile_returns(&now);
-        self.reconcile_homecomings(&now);
-        self.test_networks.retain(&now);
-        self.reconcile_divergences(&now);
-        self.reconcile_given_up(&now);
-        self.reconcile_restores(&now);
-        self.reconcile_debts(&now);
-        // Last, because a VM has one task at a time: a test that keeps failing must hold nothing else up.
-        self.bring_all_up(tests);
-        self.node.runs.lock().retain(|vm, _| now.vm(*vm).is_in_failover() || now.site.restore_of(*vm).is_some());
-    }
-
     /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.
     pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
         let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
         self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
-    }
-
-    /// Works on one VM in a task of its own, unless something is being done for it already.
-    fn work<F>(&self, vm: VmId, work: impl FnOnce(Self) -> F)
-    where
-        F: Future<Output = Result<(), Refusal>> + Send + 'static,
-    {
-        let Some(free) = self.turn_of(vm) else { return };
-        let work = work(self.clone());
-        self.node.tasks.spawn(async move {
-            if let Err(refusal) = work.await {
-                tracing::info!(%vm, %refusal, "a step of a failover failed and is tried again");
-                free.this.fault(vm, Some(refusal));
-                tokio::time::sleep(RETRY_PAUSE).await;
-            } else {
-                free.this.fault(vm, None);
-            }
-        });
-    }
-
-    /// The right to work on `vm`, unless a task has it. It ends when it is dropped, also in a panic.
-    fn turn_of(&self, vm: VmId) -> Option<Free> {
-        let is_free = self.busy.lock().insert(vm);
-        is_free.then(|| Free { this: self.clone(), vm })
     }
 
     /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".
@@ -195,25 +156,8 @@ impl Failover {
         figures.run_vm = run_vm;
     }
 
-    fn fault(&self, vm: VmId, fault: Option<Refusal>) {
-        if let Some(figures) = self.node.runs.lock().get_mut(&vm) {
-            figures.fault = fault;
-        }
-    }
-
     async fn commit(&self, vm: VmId, step: FailoverStep) -> Result<Outcome, Refusal> {
         let command = Command::Failover { vm, step: Box::new(step) };
         self.node.proposer.commit(command).await.map(|(outcome, _)| outcome)
-    }
-}
-
-struct Free {
-    this: Failover,
-    vm: VmId,
-}
-
-impl Drop for Free {
-    fn drop(&mut self) {
-        self.this.busy.lock().remove(&self.vm);
     }
 }

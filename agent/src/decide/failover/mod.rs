@@ -3,6 +3,7 @@
 pub mod debt;
 pub mod hosts;
 pub mod network;
+pub mod next_task;
 pub mod own_disks;
 pub mod own_points;
 pub mod seed;

@@ -49,7 +49,7 @@ impl Failover {
     }
 
     /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
-    pub(super) async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // The list that led here may be older than the end of a failover that this node has taken back itself.
         let listed = service.list().await?;

@@ -28,15 +28,13 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 pub(in crate::failover) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_locks(&self, state: &State) {
-        let mut applied = self.locks.0.lock();
-        applied.retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
-        let due: Vec<VmId> =
-            state.primaries.keys().filter(|vm| applied.get(vm) != Some(&state.is_locked(**vm))).copied().collect();
-        drop(applied);
-        for vm in due {
-            self.work(vm, |this| async move { this.reconcile_lock(vm).await });
-        }
+    pub(in crate::failover) fn forget_locks(&self, state: &State) {
+        self.locks.0.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
+    }
+
+    /// Whether the VM service was last asked to bar `vm`.
+    pub(in crate::failover) fn last_lock(&self, vm: VmId) -> Option<bool> {
+        self.locks.0.lock().get(&vm).copied()
     }
 
     /// Bars the replicas, one after the other. A host that cannot bar must still be able to fail over, so a failure holds
@@ -65,7 +63,7 @@ impl Failover {
 
     /// Whether this node has given `vm` free. That starts a VM which an earlier move has stopped.
     pub fn has_unlocked(&self, vm: VmId) -> bool {
-        self.locks.0.lock().get(&vm) == Some(&false)
+        self.last_lock(vm) == Some(false)
     }
 
     pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, must_give_way};
+use crate::decide::failover::next_task::{is_stray, is_unrecorded};
 use crate::failover::Failover;
 use crate::failover::running::runs::silent;
 
@@ -29,26 +30,18 @@ fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
 }
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_strays(&self, state: &State) {
+    pub(in crate::failover) fn note_strays(&self, state: &State) {
         let (me, mut notes) = (self.node.me, Vec::new());
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let (vm, record) = (report.vm.id, state.vm(report.vm.id));
             let runs = report.state == VmState::Running;
-            let is_unsent = record.primary.is_some_and(|primary| primary.sender != Some(me));
+            let is_away = || held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm));
             match report.role {
-                VmRole::Primary if is_old_copy(&record, me) || (is_unsent && runs) => {
-                    if !runs || must_give_way(state, vm) {
-                        self.work(vm, |this| async move { this.end_old_copy(vm).await });
-                    }
-                    if held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm)) {
-                        notes.push(if runs { self.old_copy_runs(vm) } else { self.is_left_behind(vm) });
-                    }
+                VmRole::Primary if is_stray(&record, me, runs) && is_away() => {
+                    notes.push(if runs { self.old_copy_runs(vm) } else { self.is_left_behind(vm) });
                 }
-                VmRole::FailedOver
-                    if record.replica.is_some() && record.promotion.is_none_or(|one| one.holder != me) =>
-                {
-                    self.work(vm, |this| async move { this.give_way(vm).await });
-                    notes.extend(runs.then(|| self.runs_unrecorded(state, report)));
+                VmRole::FailedOver if runs && is_unrecorded(&record, me) => {
+                    notes.push(self.runs_unrecorded(state, report))
                 }
                 _ => {}
             }
@@ -61,7 +54,7 @@ impl Failover {
     }
 
     /// Stops the VM if that is decided. Its definition goes too: once the VM is back, it would start from older disks.
-    async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         // A VM that a failover has started here is no old copy, even if somebody has defined it anew.
         let state = self.node.state();
         if let Some(running) = state.running(vm).filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())

@@ -1,6 +1,5 @@
 //! A planned failover at the node that sends the VM: off, last change set, release, hand over.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
@@ -8,11 +7,11 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use landfall_store::State;
 use landfall_store::state::VmRecord;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::there::{There, ask_there};
+use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{debt, is_held, last_content, learned, obstacles, wish_for};
 use crate::failover::own_disks::debts;
 use crate::failover::running::runs::silent;
@@ -47,18 +46,12 @@ fn not_acknowledged(primary: &Primary) -> Refusal {
 }
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_departures(&self, state: &Arc<State>) {
-        for vm in state.failovers() {
-            let (Some(departure), Some(primary)) = (vm.departure, vm.primary) else { continue };
-            if primary.sender != Some(self.node.me) {
-                continue;
-            }
-            let (vm, departure, primary) = (vm.id, departure.clone(), primary.clone());
-            self.work(vm, |this| async move { this.depart(vm, departure, primary).await });
-        }
-    }
-
-    async fn depart(&self, vm: VmId, departure: Departure, primary: Primary) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn depart(
+        &self,
+        vm: VmId,
+        departure: Departure,
+        primary: Primary,
+    ) -> Result<(), Refusal> {
         // Before anything else, in every state: this node may have come back with the VM.
         self.set_lock(vm, true).await?;
         match departure.state {
@@ -147,7 +140,7 @@ impl Failover {
         let disks = self.replicated_disks(&stopped)?;
         if last_step == Some(Step::Stopping) {
             // That try's fault is over. A run would give up on it while the last changes travel.
-            self.fault(vm, None);
+            self.fault(vm, Task::Depart, None);
         }
         self.step(vm, Step::Sending, None);
         let point = match timeout(LAST_DEADLINE, self.last_point_of(&stopped, departure, &disks)).await {
@@ -158,7 +151,7 @@ impl Failover {
         let Some(point) = point else { return Ok(()) };
         if is_held(&self.node.state(), vm) {
             self.step(vm, Step::Held, None);
-            self.fault(vm, None);
+            self.fault(vm, Task::Depart, None);
             let mut states = self.node.consensus.watch_state();
             drop(states.wait_for(|state| !is_held(state, vm) || state.vm(vm).departure != Some(departure)).await);
         }
@@ -188,7 +181,7 @@ impl Failover {
             if Instant::now() >= until {
                 return self.give_up_departure(vm, departure, backlog).await;
             }
-            self.fault(vm, Some(backlog));
+            self.fault(vm, Task::Depart, Some(backlog));
             sleep(CHECK_INTERVAL).await;
         }
         Ok(())

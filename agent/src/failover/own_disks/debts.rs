@@ -81,24 +81,20 @@ impl Failover {
         debt::payment(debt, seen, now(&self.node))
     }
 
-    pub(in crate::failover) fn reconcile_debts(&self, state: &State) {
-        self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
-        for (&vm, debt) in state.site.debts.iter() {
-            if debt::payer(state, vm, debt) != self.node.me || !debt::is_due(state, vm) {
-                continue;
-            }
-            let Some(report) = self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica) else { continue };
-            if self.payment(debt, &report) != Payment::Wait {
-                self.work(vm, |this| async move { this.pay(vm).await });
-            }
-        }
+    /// Whether this node owes the VM of `report` a start, and can act on that now.
+    pub(in crate::failover) fn is_start_due(&self, state: &State, report: &VmReport) -> bool {
+        let vm = report.vm.id;
+        let Some(debt) = state.site.debts.get(&vm).filter(|_| report.role != VmRole::Replica) else { return false };
+        debt::payer(state, vm, debt) == self.node.me
+            && debt::is_due(state, vm)
+            && self.payment(debt, report) != Payment::Wait
     }
 
     async fn has_migrated_away(&self, vm: VmId) -> Result<bool, Refusal> {
         Ok(self.node.vms.service()?.obstacles(vm).await?.iter().any(|note| note.code == MIGRATED_AWAY))
     }
 
-    async fn pay(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn pay(&self, vm: VmId) -> Result<(), Refusal> {
         // A node that replays its log meets debts that are long paid.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use super::choice::regained;
 use super::growth::Growth;
 use super::writing::{Pass, Unwritten, run_ended};
+use crate::decide::failover::next_task::Task;
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
 use crate::failover::running::runs::Wanted;
@@ -62,22 +63,16 @@ fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
 }
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_homecomings(&self, state: &State) {
+    pub(in crate::failover) fn forget_homecomings(&self, state: &State) {
         self.homecomings.lock().retain(|vm, _| arriving(state, *vm).is_some() || state.site.is_being_restored(*vm));
-        let rows = state.site.active().flat_map(|(_, run)| &run.vms).filter(|row| arriving(state, row.vm).is_some());
-        for row in rows.filter(|row| matches!(row.progress.step, RunStep::Writing | RunStep::Prepared)) {
-            let Some(replica) = state.replicas.get(&row.vm).filter(|replica| replica.holder == self.node.me) else {
-                continue;
-            };
-            let is_fresh = |home: &Homecoming| {
-                home.signs.note.is_some()
-                    || home.written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
-            };
-            if !self.homecomings.lock().get(&row.vm).is_some_and(is_fresh) {
-                let replica = replica.clone();
-                self.work(row.vm, |this| async move { this.prepare_home(&replica).await });
-            }
-        }
+    }
+
+    /// Whether the old images of `vm` were written lately, or will not be.
+    pub(in crate::failover) fn is_home_fresh(&self, vm: VmId) -> bool {
+        self.homecomings.lock().get(&vm).is_some_and(|home| {
+            home.signs.note.is_some()
+                || home.written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
+        })
     }
 
     /// What is known here of the own images of `vm`.
@@ -90,7 +85,7 @@ impl Failover {
         let mut before = None;
         self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));
         if before < Some(percent) {
-            self.fault(vm, None);
+            self.fault(vm, Task::Restore, None);
         }
     }
 
@@ -98,7 +93,7 @@ impl Failover {
         change(self.homecomings.lock().entry(vm).or_default());
     }
 
-    async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         sightings::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         // Home could not judge the VM before its replication was reversed. It still runs at the other site now.

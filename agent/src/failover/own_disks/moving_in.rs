@@ -14,6 +14,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
+use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::unusable;
 use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
@@ -79,7 +80,7 @@ impl Failover {
         self.stop(service.as_ref(), vm).await?;
         let (folder, _) = self.movable(&run.replica, run.id, run.point).await?;
         self.step(vm, Step::Returning, Some(vm));
-        self.fault(vm, None);
+        self.fault(vm, Task::MoveIn, None);
         let epochs = assignment::own_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;

@@ -39,17 +39,8 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_returns(&self, state: &Arc<State>) {
-        for vm in state.failovers() {
-            let replica = vm.replica.filter(|replica| replica.holder == self.node.me);
-            let (Some(&back), Some(replica)) = (vm.returning, replica) else { continue };
-            let (vm, replica) = (vm.id, replica.clone());
-            self.work(vm, |this| async move { this.take_home(vm, back, replica).await });
-        }
-    }
-
     /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
-    async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
         self.set_lock(vm, true).await?;
         self.step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;

@@ -1,23 +1,20 @@
 //! Reversing a relationship at the node that runs the VM: the other cluster keeps a replica, then the VM is this
 //! cluster's.
 
-use std::sync::Arc;
-
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, FailoverStep, Promotion, PromotionState, Return};
+use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
 use landfall_store::State;
-use landfall_store::state::Running;
 use tokio::time::timeout;
 
+use crate::decide::failover::next_task::is_own;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::Node;
 use crate::node::peers;
 use crate::node::question;
 use landfall_api::events::Happening;
-use landfall_vm::service::VmRole;
 
 /// The obstacles at the other cluster; none if it keeps the replica, or could.
 pub(crate) async fn ask_to_keep(
@@ -39,37 +36,8 @@ pub(crate) async fn ask_to_keep(
     peers::first_answer(node, peer, &question::reverse(vm, back, promotion.parent, check)).await?
 }
 
-/// Whether a VM that a failover has brought here is this cluster's own: reversed, or detached from where it came from.
-fn is_own(state: &State, vm: VmId) -> bool {
-    state.primaries.contains(&vm) || state.is_detached(vm)
-}
-
 impl Failover {
-    /// Goes on with reversals whose VM runs here, and makes VMs this cluster's own whose reversal is done.
-    pub(in crate::failover) fn reconcile_reversals(&self, state: &Arc<State>) {
-        let reversing =
-            |promotion: &Promotion| promotion.state == PromotionState::Reversing && promotion.holder == self.node.me;
-        for vm in state.failovers() {
-            let Some(promotion) = vm.promotion.filter(|promotion| reversing(promotion)) else { continue };
-            // The VM is brought up first: what is not there cannot be replicated.
-            let is_up = |run: &Running| self.settled.lock().iter().any(|(id, _)| *id == run.id);
-            let Some(point) = state.running(vm.id).filter(is_up).and_then(|run| run.point) else { continue };
-            // Otherwise damage that nobody has found yet would be sent home as the truth.
-            if self.replicas.is_verifying(vm.id, point.sequence) {
-                continue;
-            }
-            let (vm, promotion) = (vm.id, promotion.clone());
-            self.work(vm, |this| async move { this.go_the_other_way(vm, promotion).await });
-        }
-        for report in self.node.vms.vms().as_deref().into_iter().flatten() {
-            let vm = report.vm.id;
-            if report.role == VmRole::FailedOver && is_own(state, vm) {
-                self.work(vm, |this| async move { this.adopt(vm).await });
-            }
-        }
-    }
-
-    async fn go_the_other_way(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn go_the_other_way(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
         self.step(vm, Step::Reversing, Some(vm));
         let state = self.node.state();
         // A destination that was named has agreed before that was committed.
@@ -86,7 +54,7 @@ impl Failover {
     }
 
     /// The VM that a failover runs is registered as what it is now.
-    async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         if !is_own(&self.node.state(), vm) {

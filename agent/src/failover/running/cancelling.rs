@@ -18,7 +18,7 @@ use crate::node::sightings;
 impl Failover {
     /// Stops a failed-over VM, makes it a replica again, keeps what it wrote as a branch, and says so by commit. Without
     /// `keep` that branch expires.
-    pub(super) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.step(vm, Step::Stopping, Some(vm));
         let service = self.node.vms.service()?;

@@ -3,37 +3,22 @@
 //! Completing is final and removes every earlier point but its own at the node that has the run. A copy that still listed them would
 //! keep an obsolete history and its room.
 
-use std::sync::Arc;
-
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica};
-use landfall_store::State;
 
-use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::Failover;
 use crate::node::blocking::blocking;
 use landfall_api::events::Happening;
 use landfall_replica::folder::Manifest;
 
 impl Failover {
-    /// Reduces each copy on this node to the point from which a failover elsewhere was completed, and the later ones.
-    pub(in crate::failover) fn reconcile_kept(&self, state: &Arc<State>) {
-        let promotions = || state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?)));
-        let completed = promotions().filter(|(vm, _)| may_remove_earlier_points(state, *vm));
-        let elsewhere = completed.filter(|(_, promotion)| promotion.holder != self.node.me);
-        self.kept.lock().retain(|id| promotions().any(|(_, promotion)| promotion.id == *id));
-        for (vm, promotion) in elsewhere {
-            let here = |replica: &&Replica| replica.in_sync.contains(&self.node.me);
-            let Some(replica) = state.replicas.get(&vm).filter(here).cloned() else { continue };
-            let (id, point) = (promotion.id, promotion.point);
-            if !self.kept.lock().contains(&id) {
-                self.work(vm, |this| async move { this.retain_point(&replica, id, point).await });
-            }
-        }
-    }
-
-    async fn retain_point(&self, replica: &Replica, id: PromotionId, point: PointName) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn retain_point(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        point: PointName,
+    ) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         self.replicas.make_if_tick(vm, point).await;
         let mut guard = self.replicas.forked(replica).await?;
@@ -49,7 +34,7 @@ impl Failover {
         };
         let guard = blocking(move || guard.retain_only_and_from(sequence, first_own).map(|()| guard)).await?;
         self.replicas.record(vm, replica.epoch, &guard);
-        self.kept.lock().insert(id);
+        self.kept.lock().insert(replica.vm.id, id);
         Ok(())
     }
 }

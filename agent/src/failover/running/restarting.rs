@@ -19,7 +19,7 @@ const LAST_POINT_TRIES: u32 = 3;
 
 impl Failover {
     /// The new host: commits the point that the VM starts from.
-    pub(super) async fn find_newest_point(&self, replica: &Replica) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn find_newest_point(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         self.step(vm, Step::Preparing, Some(vm));
         let Some(running) = self.node.state().running(vm) else { return Ok(()) };
@@ -34,7 +34,11 @@ impl Failover {
     }
 
     /// The old host: shuts the VM down, sends its last writes, and gives it away. If it cannot, the VM starts here again.
-    pub(super) async fn hand_to_other_host(&self, run: &Wanted, planned: PlannedRestart) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn hand_to_other_host(
+        &self,
+        run: &Wanted,
+        planned: PlannedRestart,
+    ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         let why = match self.make_ready_to_leave(run).await? {
             Ok(()) => {

@@ -6,22 +6,21 @@
 //! A VM that is failed over stays at its node until a person restarts it on another: a silent node may only be cut off,
 //! and the VM would run twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
-use landfall_proto::model::{
-    FailoverKind, FailoverStep, PointName, Promotion, PromotionId, PromotionState, Replica, TestRun, VmSpec,
-};
+use landfall_proto::model::{FailoverKind, FailoverStep, PointName, PromotionId, Replica, TestRun, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::{Running, Start};
+use landfall_store::state::{Running, Start, VmRecord};
 use tokio::time::timeout;
 
 use super::network;
 use crate::decide::failover::command;
+use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::keep::replicas::SharedStore;
@@ -86,61 +85,57 @@ pub(in crate::failover) fn silent(what: &str) -> Refusal {
 }
 
 impl Failover {
-    /// Returns the tests that are still to be brought up.
-    pub(in crate::failover) fn reconcile_runs(&self, state: &Arc<State>) -> Vec<Wanted> {
-        let mut wanted = Vec::new();
+    /// Forgets having started the runs that are not to stay up, so that one that is wanted again is started again.
+    pub(in crate::failover) fn forget_runs(&self, state: &State) {
+        let mut wanted = BTreeSet::new();
         for vm in state.failovers() {
-            let test = vm.test.filter(|test| test.node == self.node.me);
-            let Some(replica) = self.replicas.known_history(state, vm.id) else {
-                if let Some(vm) = test.map(|_| vm.id) {
-                    self.work(vm, |this| async move { this.replicas.history(vm).await.map(drop) });
-                }
-                continue;
-            };
-            if let Some(&TestRun { id, point, .. }) = test {
-                wanted.push(Wanted {
-                    replica: state.replica_of_point(&replica, point),
-                    id,
-                    failover: id,
-                    point,
-                    test: true,
-                    completed: false,
-                    verifies: false,
-                });
-            }
-            let Some(promotion) = vm.promotion.filter(|promotion| promotion.holder == self.node.me) else { continue };
-            let Some(run) = self.run_of_failover(state, &replica, promotion) else {
-                self.work(vm.id, |this| async move { this.find_newest_point(&replica).await });
-                continue;
-            };
-            if promotion.state.is_over() {
-                let keep = promotion.state == PromotionState::Abandoning;
-                self.work(vm.id, |this| async move { this.take_back(&run, keep).await });
-            } else if let Some(next) = state.moves_in_as(vm.id) {
-                self.work(vm.id, |this| async move { this.move_in(&run, next).await });
-            } else if let Some(planned) = state.planned_restart(vm.id) {
-                self.work(vm.id, |this| async move { this.hand_to_other_host(&run, planned).await });
-            } else {
-                wanted.push(run);
+            wanted.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
+            let is_open = vm.promotion.is_some_and(|one| one.holder == self.node.me && !one.state.is_over());
+            if is_open && state.moves_in_as(vm.id).is_none() && state.planned_restart(vm.id).is_none() {
+                wanted.extend(state.running(vm.id).map(|running| running.id));
             }
         }
-        self.settled.lock().retain(|(id, _)| wanted.iter().any(|run| run.id == *id));
-        let is_settled = |run: &Wanted| self.settled.lock().contains(&(run.id, run.completed));
-        let (settled, open): (Vec<Wanted>, Vec<Wanted>) = wanted.into_iter().partition(is_settled);
-        // A VM has one step and one fault. Those of its own move or restore count more than those of its test.
-        let is_busy = |vm: VmId| {
-            let record = state.vm(vm);
-            record.is_leaving_or_branched() || record.returning.is_some() || state.site.restore_of(vm).is_some()
-        };
-        settled.iter().filter(|run| !(run.test && is_busy(run.replica.vm.id))).for_each(|run| self.show(run));
-        let (tests, failovers) = open.into_iter().partition(|run| run.test);
-        self.bring_all_up(failovers);
-        tests
+        self.settled.lock().retain(|(id, _)| wanted.contains(id));
     }
 
-    /// What `promotion` is to run here. `None` while the point of a restart is still to be found.
-    fn run_of_failover(&self, state: &State, replica: &Replica, promotion: &Promotion) -> Option<Wanted> {
-        let vm = replica.vm.id;
+    pub(in crate::failover) fn progress_of(&self, run: &Wanted) -> RunProgress {
+        let settled = self.settled.lock();
+        if settled.contains(&(run.id, run.completed)) {
+            RunProgress::Settled
+        } else if settled.contains(&(run.id, !run.completed)) {
+            RunProgress::Up
+        } else {
+            RunProgress::Down
+        }
+    }
+
+    /// Shows the runs of `vm` that are up. A VM has one step, and that of its own move or restore counts more than its test's.
+    pub(in crate::failover) fn watch_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
+        let is_busy =
+            || vm.is_leaving_or_branched() || vm.returning.is_some() || state.site.restore_of(vm.id).is_some();
+        if facts.is_test_up
+            && !is_busy()
+            && let Some(test) = vm.test
+        {
+            self.show(vm.id, test_vm(test.id));
+        }
+        if facts.run == RunProgress::Settled {
+            self.show(vm.id, vm.id);
+        }
+    }
+
+    /// What the test of `vm` is to run.
+    pub(in crate::failover) fn wanted_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<Wanted> {
+        let &TestRun { id, point, .. } = vm.test?;
+        let replica = state.replica_of_point(&self.replicas.known_history(state, vm.id)?, point);
+        Some(Wanted { replica, id, failover: id, point, test: true, completed: false, verifies: false })
+    }
+
+    /// What the failover of a VM is to run here. `None` also while the point of a restart is still to be found.
+    pub(in crate::failover) fn wanted_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<Wanted> {
+        let vm = record.id;
+        let promotion = record.promotion.filter(|promotion| promotion.holder == self.node.me)?;
+        let replica = &self.replicas.known_history(state, vm)?;
         let Running { id, point, .. } = state.running(vm)?;
         let point = point.or(promotion.state.is_over().then_some(promotion.point))?;
         Some(Wanted {
@@ -154,26 +149,19 @@ impl Failover {
         })
     }
 
-    pub(in crate::failover) fn bring_all_up(&self, runs: Vec<Wanted>) {
-        for run in runs {
-            self.work(run.replica.vm.id, |this| async move { this.bring_up(run).await });
-        }
-    }
-
-    /// Records what the VM service reports of a run.
-    fn show(&self, run: &Wanted) {
-        let Some(report) = self.node.vms.vm(run.vm()) else { return };
+    /// Records what the VM service reports of `run_vm`, which is `vm` or its test.
+    fn show(&self, vm: VmId, run_vm: VmId) {
+        let Some(report) = self.node.vms.vm(run_vm) else { return };
         let step = match report.state {
             VmState::Running => Step::Running,
             VmState::Stopped => Step::Stopped,
         };
-        let vm = run.replica.vm.id;
-        self.step(vm, step, Some(run.vm()));
-        self.fault(vm, report.fault);
+        self.step(vm, step, Some(run_vm));
+        self.fault(vm, Task::Watch, report.fault);
     }
 
     /// Makes the images, registers the VM and starts it. Every part may be done again.
-    async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         self.replicas.chosen.forget(vm);
         self.step(vm, Step::Preparing, Some(run.vm()));

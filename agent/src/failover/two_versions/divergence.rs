@@ -33,7 +33,8 @@ const TELL_INTERVAL: Duration = Duration::from_secs(2);
 pub(in crate::failover) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_divergences(&self, state: &Arc<State>) {
+    /// Announces the branches that run here, and asks about those of the other site. That takes no VM's turn.
+    pub(in crate::failover) fn exchange_branches(&self, state: &State) {
         for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
             let mine = promotion.holder == self.node.me && stands(promotion) && !planted::is(Bug::BranchNotAnnounced);
             if mine && self.telling.lock().insert(vm) {
@@ -42,10 +43,12 @@ impl Failover {
             }
         }
         for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
-            if let Some(rival) = state.vm(*vm).rival {
-                let (vm, rival) = (*vm, rival.clone());
-                self.work(vm, |this| async move { this.apply_resolution(vm, rival).await });
-            } else if state.vm(*vm).departure.is_none() && self.is_refused(*vm) && self.telling.lock().insert(*vm) {
+            let record = state.vm(*vm);
+            if record.rival.is_none()
+                && record.departure.is_none()
+                && self.is_refused(*vm)
+                && self.telling.lock().insert(*vm)
+            {
                 let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
                 self.node.tasks.spawn(async move {
                     let free = NoticeGuard { this, vm };
@@ -97,7 +100,7 @@ impl Failover {
     }
 
     /// Carries out here what was decided about a branch at the other cluster.
-    async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         if self.node.state().is_locked(vm) {
             self.set_lock(vm, true).await?;
         }

@@ -86,20 +86,9 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
 }
 
 impl Failover {
-    /// Stops each VM that an operator has assigned to the other cluster.
-    pub(in crate::failover) fn reconcile_given_up(&self, state: &State) {
-        for vm in state.failovers() {
-            let Some(&mark) = vm.unknown_right.filter(|mark| mark.decided == Some(Side::There)) else { continue };
-            if vm.primary.is_some_and(|primary| primary.sender == Some(self.node.me)) && !vm.is_leaving_or_branched() {
-                let vm = vm.id;
-                self.work(vm, |this| async move {
-                    this.set_lock(vm, true).await?;
-                    match this.node.state().vm(vm).unknown_right == Some(&mark) {
-                        true => this.stop_primary(vm).await,
-                        false => Ok(()),
-                    }
-                });
-            }
-        }
+    /// Stops a VM that an operator has assigned to the other cluster.
+    pub(in crate::failover) async fn stop_given_up(&self, vm: VmId, mark: UnknownRight) -> Result<(), Refusal> {
+        self.set_lock(vm, true).await?;
+        if self.node.state().vm(vm).unknown_right == Some(&mark) { self.stop_primary(vm).await } else { Ok(()) }
     }
 }

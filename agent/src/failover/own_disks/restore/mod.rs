@@ -23,6 +23,7 @@ use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
 
 use self::images::Prepared;
+use crate::decide::failover::next_task::Task;
 use crate::decide::keep::dating::name_of;
 use crate::decide::site::run::last_step;
 use crate::decide::site::run::restoring::RestoreStep;
@@ -31,7 +32,7 @@ use crate::node::rewind::{self, Made};
 use crate::send::on_demand::Taken;
 
 /// A restore as it was committed when a step began.
-struct Restore {
+pub(in crate::failover) struct Restore {
     number: u64,
     token: PromotionId,
     primary: Primary,
@@ -39,6 +40,16 @@ struct Restore {
 }
 
 impl Restore {
+    pub(in crate::failover) fn of(state: &State, vm: VmId) -> Option<Self> {
+        let (number, run, row) = state.site.restore_of(vm)?;
+        Some(Self {
+            number,
+            token: run.token,
+            primary: state.primaries.get(&vm)?.clone(),
+            progress: row.progress.clone(),
+        })
+    }
+
     fn vm(&self) -> VmId {
         self.primary.vm.id
     }
@@ -50,18 +61,7 @@ impl Restore {
 }
 
 impl Failover {
-    pub(in crate::failover) fn reconcile_restores(&self, state: &State) {
-        for (number, run, row) in state.site.restores() {
-            let is_due = row.progress.node.as_ref() == Some(&self.node.name)
-                && !matches!(RestoreStep::of(row.progress.step), RestoreStep::Booting | RestoreStep::Booted);
-            if let Some(primary) = state.primaries.get(&row.vm).filter(|_| is_due).cloned() {
-                let restore = Restore { number, token: run.token, primary, progress: row.progress.clone() };
-                self.work(row.vm, |this| async move { Box::pin(this.restore(&restore)).await });
-            }
-        }
-    }
-
-    async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
         let (vm, before) = (restore.vm(), &restore.progress);
         // A node that replays its log meets steps that are long done, and the VM has run since.
         self.node.proposer.commit(Command::Probe).await?;
@@ -164,7 +164,7 @@ impl Failover {
         let (target, wanted) = self.while_wanted(restore, self.target(restore)).await?;
         // A fault that lasts must stay in sight, or the restore would never be given up.
         if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
-            self.fault(vm, None);
+            self.fault(vm, Task::Restore, None);
         }
         let (report, taken) = self.last_point(restore).await?;
         let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
