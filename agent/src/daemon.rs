@@ -75,9 +75,8 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
     let operations = operations::of(&agent);
     let supervisor = agent.supervisor();
-    tokio::spawn(
-        supervisor.supervise("systemd", &operations, |operations| async { _ = systemd::report(operations).await }),
-    );
+    tokio::spawn(supervisor.supervise("systemd", &operations, systemd::report));
+    tokio::spawn(systemd::feed_watchdog());
     tokio::spawn(operations::watch(agent.clone()));
     if let Some(address) = metrics {
         tokio::spawn(
@@ -146,6 +145,7 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
     runtime()?
         .block_on(async move {
             let stop = stopped()?;
+            tokio::spawn(systemd::feed_watchdog());
             run_vm_service(&file, &config, Arc::clone(&Seams::machine().outside.clock), stop).await
         })
         .map_err(|refusal| vec![refusal])

@@ -17,32 +17,51 @@ use tracing_subscriber::registry::LookupSpan;
 /// How often the line of `systemctl status` is renewed.
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 
-/// Reports that the agent is ready, then its liveness and status. Returns immediately without systemd.
-pub async fn report(operations: Arc<dyn Operations>) -> Option<()> {
-    let name = std::env::var("NOTIFY_SOCKET").ok()?;
-    let address =
-        name.strip_prefix('@').map_or_else(|| SocketAddr::from_pathname(&name), SocketAddr::from_abstract_name).ok()?;
-    let socket = UnixDatagram::unbound().ok()?;
-    socket.set_nonblocking(true).ok()?;
-    let send = |text: &str| socket.send_to_addr(text.as_bytes(), &address);
+/// The socket on which systemd listens to this process.
+struct Notifier {
+    socket: UnixDatagram,
+    address: SocketAddr,
+}
+
+impl Notifier {
+    /// `None` without systemd.
+    fn open() -> Option<Self> {
+        let name = std::env::var("NOTIFY_SOCKET").ok()?;
+        let address = name
+            .strip_prefix('@')
+            .map_or_else(|| SocketAddr::from_pathname(&name), SocketAddr::from_abstract_name)
+            .ok()?;
+        let socket = UnixDatagram::unbound().ok()?;
+        socket.set_nonblocking(true).ok()?;
+        Some(Self { socket, address })
+    }
+
+    fn send(&self, text: &str) -> std::io::Result<usize> {
+        self.socket.send_to_addr(text.as_bytes(), &self.address)
+    }
+}
+
+/// Reports that this process is alive. Returns immediately without systemd.
+pub async fn feed_watchdog() {
+    let Some(systemd) = Notifier::open() else { return };
+    let limit = std::env::var("WATCHDOG_USEC").ok().and_then(|micros| micros.parse().ok()).map(Duration::from_micros);
+    loop {
+        _ = systemd.send("WATCHDOG=1");
+        sleep(limit.map_or(STATUS_EVERY, |limit| limit / 3)).await;
+    }
+}
+
+/// Reports that the agent is ready, and then its status. Returns immediately without systemd.
+pub async fn report(operations: Arc<dyn Operations>) {
+    let Some(systemd) = Notifier::open() else { return };
     // Not only once there is a quorum: a node whose peers are off must boot.
-    while send("READY=1").is_err() {
+    while systemd.send("READY=1").is_err() {
         sleep(Duration::from_millis(100)).await;
     }
-    let limit = std::env::var("WATCHDOG_USEC").ok().and_then(|micros| micros.parse().ok()).map(Duration::from_micros);
-    let alive = async {
-        loop {
-            _ = send("WATCHDOG=1");
-            sleep(limit.map_or(STATUS_EVERY, |limit| limit / 3)).await;
-        }
-    };
-    let status = async {
-        loop {
-            _ = send(&format!("STATUS={}", status(operations.as_ref()).await.replace('\n', " ")));
-            sleep(STATUS_EVERY).await;
-        }
-    };
-    tokio::select! { never = alive => never, never = status => never }
+    loop {
+        _ = systemd.send(&format!("STATUS={}", status(operations.as_ref()).await.replace('\n', " ")));
+        sleep(STATUS_EVERY).await;
+    }
 }
 
 async fn status(operations: &dyn Operations) -> String {

@@ -62,6 +62,16 @@ fn freezes(test: &str, with_late_freeze: bool) {
         p1.continue_agent();
     }
 
+    let trap = Trap::set(host, "domfsfreeze");
+    p1.cli(["settings", "set", "application_points=1"]);
+    let trap = trap.sprung();
+    p1.cli(["settings", "set", "application_points=0"]);
+    p1.stop_vm_service();
+    assert!(is("frozen"));
+    eventually(LONG, "a thaw while the VM service hangs", || is("thawed"));
+    // Otherwise the agent would learn of the failure, and ask the guest again only after five minutes.
+    Victim::Service.kill(trap, p1, host);
+
     // A freeze that happens only after the service has stopped waiting for it.
     let in_guest = |program: &str| {
         let run = serde_json::json!({"execute": "guest-exec", "arguments": {"path": program, "arg": ["/slow-freeze"]}});

@@ -2,7 +2,8 @@
 //!
 //! A backup job whose service is gone would fill its scratch files until the guest stops. The service writes what is to
 //! be ended into a pipe before it begins it. Whatever kills the service closes the pipe; then the guard ends what is
-//! still open, and itself. Nothing in its lines is text of a user.
+//! still open, and itself. Jobs and freezes also have deadlines, for a service that hangs.
+//! Nothing in its lines is text of a user.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,8 +22,10 @@ use parking_lot::Mutex;
 use roxmltree::Document;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::leases::left_open;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::libvirt::replicas::hook::is_helper;
 use crate::libvirt::tracking::checkpoints::withdraw;
@@ -33,6 +36,13 @@ pub(in crate::libvirt) const SOCKET: &str = "lf-";
 /// How long the guard waits before it tries again what did not work: at first, and at most.
 const AGAIN: Duration = Duration::from_millis(500);
 const AGAIN_MOST: Duration = Duration::from_secs(8);
+
+/// For how long a job stays open unless the service renews it. Beginning one can wait twice for libvirt's lock.
+const JOB_LEASE: Duration = Duration::from_secs(90);
+/// How often the service does so.
+pub(in crate::libvirt) const RENEW_EVERY: Duration = Duration::from_secs(10);
+/// How long a guest stays frozen at most. A freeze and its thaw take less if the guest's agent answers at all.
+pub(in crate::libvirt) const FROZEN_MOST: Duration = Duration::from_secs(45);
 
 /// Something that must not outlive the VM service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +85,16 @@ impl Armed {
         }
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// After how long the guard ends it although the service lives. The others do not hold a guest up.
+    pub(super) fn lease(&self) -> Option<Duration> {
+        match self {
+            Self::Job(..) => Some(JOB_LEASE),
+            Self::Frozen(_) => Some(FROZEN_MOST),
+            _ => None,
+        }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         match (words.next()?, words.next()?, words.next()?.to_owned()) {
             ("job", vm, socket) => Some(Self::Job(vm.parse().ok()?, socket)),
@@ -165,6 +184,14 @@ impl Guard {
         self.state.lock().all.contains(open)
     }
 
+    /// Begins the lease of the job of `vm` anew, if it has a job.
+    pub(in crate::libvirt) fn renew(&self, vm: VmId) {
+        let State { process: Some((_, pipe)), all } = &mut *self.state.lock() else { return };
+        for open in all.iter().filter(|open| matches!(open, Armed::Job(its, _) if *its == vm)) {
+            _ = pipe.write_all(format!("open {open}\n").as_bytes());
+        }
+    }
+
     /// `open` has ended.
     pub(in crate::libvirt) fn disarm(&self, open: &Armed) {
         let State { process, all } = &mut *self.state.lock();
@@ -210,24 +237,15 @@ pub fn guard(arguments: &[OsString]) -> ExitCode {
     runtime.block_on(async {
         // systemd stops all processes of a unit together, but this one must outlive the service.
         let signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
-        end_all(&virsh, left_open(std::io::stdin().lock())).await;
+        let (sender, lines) = mpsc::channel(1);
+        std::thread::spawn(move || {
+            std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
+        });
+        let left = left_open(lines, async |overdue| end(&virsh, &overdue).await).await;
+        end_all(&virsh, left).await;
         drop(signals);
     });
     ExitCode::SUCCESS
-}
-
-/// What is open when the pipe has ended.
-fn left_open(input: impl BufRead) -> BTreeSet<Armed> {
-    let mut all = BTreeSet::new();
-    for line in input.lines().map_while(Result::ok) {
-        let Some((verb, open)) = line.split_once(' ') else { continue };
-        match (verb, Armed::parse(open)) {
-            ("open", Some(open)) => _ = all.insert(open),
-            ("ended", Some(open)) => _ = all.remove(&open),
-            _ => eprintln!("the guard of the VM service does not understand {line:?}"),
-        }
-    }
-    all
 }
 
 async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
@@ -377,7 +395,9 @@ mod tests {
             pid(&ended),
             pid(&other)
         );
-        end_all(&Virsh::new("qemu:///system"), left_open(input.as_bytes())).await;
+        let (sender, lines) = mpsc::channel(8);
+        input.lines().for_each(move |line| sender.try_send(line.to_owned()).unwrap());
+        end_all(&Virsh::new("qemu:///system"), left_open(lines, async |_| ()).await).await;
         assert!(!left.wait().unwrap().success());
         for still in [&mut ended, &mut other] {
             assert_eq!(still.try_wait().unwrap(), None, "it was ended before, or is another program");

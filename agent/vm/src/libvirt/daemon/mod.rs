@@ -2,6 +2,7 @@
 
 pub(super) mod diagnosis;
 pub(super) mod guard;
+mod leases;
 pub(super) mod monitor;
 pub(super) mod shells;
 pub mod virsh;

@@ -12,12 +12,9 @@ use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
 use crate::instant::Note;
-use crate::libvirt::daemon::guard::{self, Armed, ask_guest, is_unfrozen};
+use crate::libvirt::daemon::guard::{self, Armed, FROZEN_MOST, ask_guest, is_unfrozen};
 use crate::libvirt::daemon::virsh::Trouble;
 use crate::libvirt::host::Host;
-
-/// How long a freeze and its thaw take at most if the guest's agent answers at all.
-const OVERDUE: Duration = Duration::from_secs(45);
 
 /// A guest whose file systems are frozen.
 #[must_use]
@@ -76,7 +73,12 @@ impl FrozenGuest {
         } else {
             self.keep_thawing()
         }
-        thawed.map(|()| took).map_err(|failure| failure.said)
+        thawed.map_err(|failure| failure.said)?;
+        // The guard may have thawed it before the instant began.
+        if took >= FROZEN_MOST {
+            return Err(format!("the freeze took longer than {} s", FROZEN_MOST.as_secs()));
+        }
+        Ok(took)
     }
 
     fn keep_thawing(self) {
@@ -104,7 +106,7 @@ pub(in crate::libvirt) fn thaw_leftovers(host: &Arc<Host>) {
 /// The guests that do not confirm their thaw.
 pub(in crate::libvirt) fn notes(host: &Host) -> impl Iterator<Item = Note> {
     let age = |file: &fs::DirEntry| file.metadata().ok()?.modified().ok()?.elapsed().ok();
-    listed(host).filter(move |(_, file)| age(file) > Some(OVERDUE)).map(|(vm, _)| Note {
+    listed(host).filter(move |(_, file)| age(file) > Some(FROZEN_MOST)).map(|(vm, _)| Note {
         vm,
         code: "guest_frozen".to_owned(),
         message: "the guest's file systems may be frozen: its agent does not confirm their thaw".to_owned(),

@@ -17,6 +17,7 @@ use super::scratch::CHECK_EVERY;
 use super::turns::{Turn, Turns, shuts_down};
 use crate::instant::{Asked, Instant, Mark, Note};
 use crate::libvirt::catalog::Catalog;
+use crate::libvirt::daemon::guard::RENEW_EVERY;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::guests::freezing::FrozenGuest;
@@ -153,7 +154,7 @@ impl Instants {
         };
         let until = Moment::now() + hold;
         let late = self.clone();
-        let timer = tokio::spawn(async move { late.watch(id, until, least).await }).abort_handle();
+        let timer = tokio::spawn(async move { late.watch(id, vm, until, least).await }).abort_handle();
         let given_up = {
             let mut open = self.open.lock();
             match open.get_mut(&id) {
@@ -304,8 +305,13 @@ impl Instants {
     }
 
     /// Ends an instant at `until`, or when only `least` bytes are free for what the guest overwrites.
-    async fn watch(&self, id: FreezeId, until: Moment, least: u64) {
+    async fn watch(&self, id: FreezeId, vm: VmId, until: Moment, least: u64) {
+        let mut renew_at = Moment::now();
         let full = loop {
+            if Moment::now() >= renew_at {
+                self.host.guard.renew(vm);
+                renew_at = Moment::now() + RENEW_EVERY;
+            }
             if Moment::now() >= until {
                 break false;
             }
