@@ -59,7 +59,7 @@ use crate::node::vm_side::VmSide;
 use crate::node::workers::Supervisor;
 use crate::send::senders::Senders;
 use crate::serve::{self, Services};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::events::{Events, Happening};
 use landfall_vm::config::NodeConfig;
 
@@ -105,25 +105,25 @@ impl MemberSetup {
 
 /// Everything that the node's connections are handed to.
 fn services_of(
-    parts: Parts,
+    context: AgentContext,
     gossip: &GossipInbox,
     receiver: &Receiver,
     identity_files: &IdentityFiles,
 ) -> Arc<Services> {
     Arc::new(Services {
-        parts,
+        context,
         gossip: gossip.clone(),
         receiver: receiver.clone(),
         identity_files: identity_files.clone(),
     })
 }
 
-fn parts_of(node: &Node, identity_files: &IdentityFiles) -> Parts {
+fn context_of(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
     let replicas = Replicas::new(node.clone());
     let senders = Senders::new(node.clone(), replicas.clone());
     let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
     let placements = Placements::default();
-    Parts {
+    AgentContext {
         node: node.clone(),
         replicas,
         senders,
@@ -151,7 +151,7 @@ pub struct Membership {
     /// What it was enrolled with.
     pub enrolment: Enrolment,
     /// The node's handles, its replicas and its senders.
-    pub control: Parts,
+    pub control: AgentContext,
     kv: Arc<dyn Kv>,
     tasks: TaskSet,
     broken: watch::Sender<Option<Refusal>>,
@@ -209,7 +209,7 @@ impl Membership {
             since: Instant::now(),
         };
         renewal::know_the_time(&node);
-        let control = parts_of(&node, &identity_files);
+        let control = context_of(&node, &identity_files);
         let membership =
             Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
         let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
@@ -244,7 +244,7 @@ impl Membership {
 
     /// Starts what keeps this node known and trusted. It had the member list `remembered` at its start.
     fn keep_membership(&self, wire: RaftWire, remembered: MemberList) {
-        let Parts { node, identity_files, .. } = &self.control;
+        let AgentContext { node, identity_files, .. } = &self.control;
         let files = identity_files.clone();
         node.start_loop("certificate", node, move |node| renewal::run(node, files.clone()));
         let files = identity_files.clone();
@@ -325,8 +325,8 @@ fn own(node: &Node, down: watch::Sender<DownSince>) {
 
 /// Starts what acts on the committed state, once that is as new as when this node stopped. An operator's pause or a
 /// replica's move may be in the last entries of the log, which count only once a leader has committed them.
-async fn act_once_caught_up(parts: Parts, receiver: Receiver) {
-    let Parts { node, replicas, senders, failover, .. } = &parts;
+async fn act_once_caught_up(context: AgentContext, receiver: Receiver) {
+    let AgentContext { node, replicas, senders, failover, .. } = &context;
     node.consensus.caught_up().await;
     replicas.start_workers();
     node.tasks.spawn(transfer::start(replicas.clone()));
@@ -334,13 +334,13 @@ async fn act_once_caught_up(parts: Parts, receiver: Receiver) {
     leftovers::start(replicas);
     senders.start_workers();
     failover.start_workers();
-    crate::site::start_workers(parts).await;
+    crate::site::start_workers(context).await;
 }
 
 fn listen(node: &Node, services: &Arc<Services>) {
     for (name, alpn) in [("control-port", Alpn::Control), ("data-port", Alpn::Data)] {
         node.start_loop(name, services, move |services| async move {
-            let node = services.parts.node.clone();
+            let node = services.context.node.clone();
             tokio::join!(serve::accept(node.calls.endpoint(alpn).clone(), services), turned_away(node, alpn));
         });
     }

@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use own_disks::debts::settle as settle_debt;
+pub(crate) use own_disks::pending_starts::settle as end_pending_start;
 pub(crate) use reversal::where_it_ran::last_written;
 pub(crate) use reversal::where_it_runs::ask_to_keep;
 pub use running::runs::test_vm;
@@ -91,7 +91,7 @@ pub struct Failover {
     strays: hosts::strays::Strays,
     telling: two_versions::divergence::Telling,
     homecomings: own_disks::failback::Homecomings,
-    asked_to_stop: own_disks::debts::AskedToStop,
+    asked_to_stop: own_disks::pending_starts::AskedToStop,
     guards: running::guarding::Guards,
     /// The test networks of drills.
     pub test_networks: running::drill_network::TestNetworks,

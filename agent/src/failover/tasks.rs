@@ -18,12 +18,12 @@ use crate::decide::failover::next_task::{HostFacts, Task, due_tasks};
 use crate::node::workers::contained;
 
 /// The right to work on one VM, until it is dropped.
-pub(super) struct Free {
+pub(super) struct BusyGuard {
     this: Failover,
     vm: VmId,
 }
 
-impl Drop for Free {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.this.busy.lock().remove(&self.vm);
     }
@@ -116,7 +116,7 @@ impl Failover {
             Task::ApplyResolution => self.apply_resolution(vm, record.rival?.clone()).boxed(),
             Task::StopGivenUp => self.stop_given_up(vm, *record.unknown_right?).boxed(),
             Task::Restore => self.restore(restore.as_ref()?).boxed(),
-            Task::StartAgain => self.pay(vm).boxed(),
+            Task::StartAgain => self.start_again(vm).boxed(),
             Task::BringUpTest => self.bring_up(self.wanted_test(state, &record)?).boxed(),
             Task::Watch | Task::Upkeep => return None,
         };
@@ -141,9 +141,9 @@ impl Failover {
     }
 
     /// `None` if a task has it.
-    pub(super) fn turn_of(&self, vm: VmId) -> Option<Free> {
+    pub(super) fn turn_of(&self, vm: VmId) -> Option<BusyGuard> {
         let is_free = self.busy.lock().insert(vm);
-        is_free.then(|| Free { this: self.clone(), vm })
+        is_free.then(|| BusyGuard { this: self.clone(), vm })
     }
 
     /// Records that `task` has a `fault`, or has got past it.
@@ -168,7 +168,7 @@ impl Failover {
     }
 }
 
-impl Free {
+impl BusyGuard {
     /// A panic is the task's fault, like any other.
     async fn run(self, task: Task, work: BoxFuture<'static, Result<(), Refusal>>) {
         let fault = contained(work).await.flatten().err();

@@ -31,7 +31,7 @@ pub struct Changes {
 impl Changes {
     /// The changes at `node`, with a timeout of `every`.
     pub fn at(node: &Node, every: Duration) -> Self {
-        let (look, reported) = (node.rhythm(every), node.vms.watch());
+        let (look, reported) = (node.interval(every), node.vms.watch());
         Self { look, seen: Arc::default(), state: node.consensus.watch_state(), reported, follows_reports: true }
     }
 

@@ -164,7 +164,7 @@ impl Node {
 
     /// Ticks immediately, and then at multiples of `every` since this node's start. Tasks with the same interval thus
     /// tick together, and an idle node wakes once for all of them.
-    pub fn rhythm(&self, every: Duration) -> Interval {
+    pub fn interval(&self, every: Duration) -> Interval {
         let lived = self.since.elapsed();
         let passed = lived.as_nanos().checked_rem(every.as_nanos()).unwrap_or_default();
         let last = lived.saturating_sub(Duration::from_nanos(u64::try_from(passed).unwrap_or_default()));

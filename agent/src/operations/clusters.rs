@@ -18,7 +18,7 @@ use crate::decide::cluster::rollback as decided;
 use crate::gossip::{Facts, programs};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::events::Happening;
 use landfall_api::shapes::broker::BrokerStatus;
 use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
@@ -287,10 +287,10 @@ pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal
 }
 
 /// Makes a join token.
-pub async fn token_create(parts: &Parts, request: TokenCreate) -> Result<TokenCreated, Refusal> {
+pub async fn token_create(context: &AgentContext, request: TokenCreate) -> Result<TokenCreated, Refusal> {
     let life = Duration::from_secs(ttl(request.ttl_seconds)?);
     let kind = TicketKind::Join { witness: request.witness, replaces: request.replaces };
-    let (invitation, ticket) = join::invite(&parts.node, kind, life).await?;
+    let (invitation, ticket) = join::invite(&context.node, kind, life).await?;
     Ok(TokenCreated {
         token: invitation::to_text(Purpose::Join, &invitation)?,
         expires_at: ticket.expires_at.into(),

@@ -24,7 +24,7 @@ use crate::gossip::programs;
 use crate::node::Node;
 use crate::node::sight;
 use crate::site::{overview, room, steps};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status;
 use crate::vms::status::notes;
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
@@ -37,23 +37,23 @@ use landfall_vm::config::VmServiceKind;
 pub const DEFAULT_SECONDS: u64 = 10;
 
 /// Checks everything, for at most `wait`.
-pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
+pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let end = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_SECONDS), WaitSeconds::duration);
-    let node = &parts.node;
+    let node = &context.node;
     let state = node.state();
     let mut facts = committed(node, &state)?;
     // Before the VMs are listed, so that a site that returns meanwhile still explains what is found.
-    let watched = super::watching::findings(parts);
+    let watched = super::watching::findings(context);
     let dialled = cap_address::dial(node, &state, end);
     let (of_steps, short, site, noted, others, listed, dialled, left) = tokio::join!(
-        timeout_at(end, Box::pin(steps::findings(parts))),
-        timeout_at(end, Box::pin(room::findings(parts))),
-        timeout_at(end, overview::status(parts)),
+        timeout_at(end, Box::pin(steps::findings(context))),
+        timeout_at(end, Box::pin(room::findings(context))),
+        timeout_at(end, overview::status(context)),
         timeout_at(end, notes::findings(node)),
         try_all(node, &state, end),
-        timeout_at(end, status::list(parts)),
+        timeout_at(end, status::list(context)),
         dialled,
-        timeout_at(end, storing::ended(parts))
+        timeout_at(end, storing::ended(context))
     );
     facts.noted =
         [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
@@ -70,7 +70,7 @@ pub async fn examine(parts: &Parts, wait: Option<WaitSeconds>) -> Result<DoctorR
     for (label, cap, tried) in others {
         match tried {
             Some(mut tried) => {
-                let one_way = one_way(parts, &state, &cap, &mut tried.lines);
+                let one_way = one_way(context, &state, &cap, &mut tried.lines);
                 facts.noted.extend(one_way.filter(|finding| !facts.noted.contains(finding)));
                 facts.lines.extend(tried.lines);
                 routes.extend(tried.routes);
@@ -138,12 +138,12 @@ fn ways_home(state: &State) -> Vec<Finding> {
 
 /// Replaces the lines to a site behind NAT with one finding, if no replication needs that direction. `lines` are those
 /// between this node and one of `peer`.
-fn one_way(parts: &Parts, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
-    let (own, me) = (state.cap()?, parts.node.name.as_str());
+fn one_way(context: &AgentContext, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
+    let (own, me) = (state.cap()?, context.node.name.as_str());
     let sends = state.primaries.values().any(|primary| primary.to == *peer);
     let keeps = state.replicas.values().any(|replica| replica.primary == *peer);
     let is_not_called_back = lines.iter().any(|line| line.to == me && line.port == "control" && line.outcome.is_err());
-    if keeps && !sends && parts.watch.lock().one_way.contains(peer) {
+    if keeps && !sends && context.watch.lock().one_way.contains(peer) {
         lines.retain(|line| line.from != me || line.outcome.is_ok());
         Some(silence::one_way(peer, own))
     } else if sends && !keeps && is_not_called_back {

@@ -37,7 +37,7 @@ use crate::node::disk_formats;
 use crate::vms::actions::{
     adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
 };
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::{self, failover_status};
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
@@ -73,7 +73,7 @@ use landfall_api::shapes::wait::WaitSeconds;
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 
 impl Agent {
-    fn parts(&self) -> Result<Parts, Refusal> {
+    fn context(&self) -> Result<AgentContext, Refusal> {
         Ok(self.member()?.control.clone())
     }
 
@@ -117,11 +117,11 @@ impl Operations for Agent {
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus, Refusal> {
-        clusters::status(&self.parts()?.node)
+        clusters::status(&self.context()?.node)
     }
 
     async fn cluster_rotate_ca(&self, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
-        rotating::rotate(&self.parts()?, request).await
+        rotating::rotate(&self.context()?, request).await
     }
 
     async fn cluster_recover(&self, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
@@ -133,67 +133,67 @@ impl Operations for Agent {
     }
 
     async fn token_create(&self, request: TokenCreate) -> Result<TokenCreated, Refusal> {
-        clusters::token_create(&self.parts()?, request).await
+        clusters::token_create(&self.context()?, request).await
     }
 
     async fn token_list(&self) -> Result<Vec<TokenStatus>, Refusal> {
-        Ok(clusters::token_list(&self.parts()?.node))
+        Ok(clusters::token_list(&self.context()?.node))
     }
 
     async fn token_revoke(&self, id: TokenId) -> Result<TokenRevoked, Refusal> {
-        clusters::token_revoke(&self.parts()?.node, id).await
+        clusters::token_revoke(&self.context()?.node, id).await
     }
 
     async fn node_list(&self) -> Result<Vec<NodeStatus>, Refusal> {
-        Ok(clusters::list(&self.parts()?.node))
+        Ok(clusters::list(&self.context()?.node))
     }
 
     async fn node_show(&self, node: NodeName) -> Result<NodeDetail, Refusal> {
-        clusters::show(&self.parts()?.node, &node)
+        clusters::show(&self.context()?.node, &node)
     }
 
     async fn node_remove(&self, node: NodeName, _wait: Option<WaitSeconds>) -> Result<NodeRemoved, Refusal> {
-        clusters::remove(&self.parts()?.node, &node).await
+        clusters::remove(&self.context()?.node, &node).await
     }
 
     async fn node_drain(&self, node: NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
-        draining::drain(&self.parts()?.node, &node, wait).await
+        draining::drain(&self.context()?.node, &node, wait).await
     }
 
     async fn node_restore(&self, node: NodeName) -> Result<NodeDrained, Refusal> {
-        draining::restore(&self.parts()?.node, &node).await
+        draining::restore(&self.context()?.node, &node).await
     }
 
     async fn broker_status(&self) -> Result<BrokerStatus, Refusal> {
-        clusters::broker(&self.parts()?.node)
+        clusters::broker(&self.context()?.node)
     }
 
     async fn broker_move(&self, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
-        steering::broker_move(&self.parts()?.node, request).await
+        steering::broker_move(&self.context()?.node, request).await
     }
 
     async fn settings_show(&self) -> Result<Settings, Refusal> {
-        Ok(policy::settings_show(&self.parts()?.node))
+        Ok(policy::settings_show(&self.context()?.node))
     }
 
     async fn settings_set(&self, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
-        policy::settings_set(&self.parts()?.node, request, caller).await
+        policy::settings_set(&self.context()?.node, request, caller).await
     }
 
     async fn settings_history(&self) -> Result<Vec<SettingsRevision>, Refusal> {
-        Ok(policy::settings_history(&self.parts()?.node))
+        Ok(policy::settings_history(&self.context()?.node))
     }
 
     async fn settings_watch(&self, from: Option<Revision>) -> Result<Stream<SettingsEvent>, Refusal> {
-        Ok(policy::settings_watch(&self.parts()?.node, from))
+        Ok(policy::settings_watch(&self.context()?.node, from))
     }
 
     async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
-        Ok(authorizing::list(&self.parts()?.node).into_iter().map(|status| status.entry).collect())
+        Ok(authorizing::list(&self.context()?.node).into_iter().map(|status| status.entry).collect())
     }
 
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
-        Ok(authorizing::list(&self.parts()?.node))
+        Ok(authorizing::list(&self.context()?.node))
     }
 
     async fn authorization_change(
@@ -201,90 +201,90 @@ impl Operations for Agent {
         of: PrimaryPattern,
         to: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        authorizing::change(&self.parts()?.node, of, to).await
+        authorizing::change(&self.context()?.node, of, to).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
-        authorizing::add(&self.parts()?.node, entry).await
+        authorizing::add(&self.context()?.node, entry).await
     }
 
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::preview(&self.parts()?.node, primary)
+        authorizing::preview(&self.context()?.node, primary)
     }
 
     async fn authorization_remove(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::remove(&self.parts()?.node, primary).await
+        authorizing::remove(&self.context()?.node, primary).await
     }
 
     async fn peer_invite(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-        pairing::peer_invite(&self.parts()?.node, request).await
+        pairing::peer_invite(&self.context()?.node, request).await
     }
 
     async fn peer_invite_authorized(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-        pairing::peer_invite_authorized(&self.parts()?.node, request).await
+        pairing::peer_invite_authorized(&self.context()?.node, request).await
     }
 
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
-        let node = self.parts()?.node;
+        let node = self.context()?.node;
         let endpoint = node.calls.endpoint(Alpn::Join).clone();
         pairing::peer_accept(&node, &endpoint, request).await
     }
 
     async fn peer_authorize(&self, cap: Fqdn, caller: Caller) -> Result<(), Refusal> {
-        authorizing::allow_peer(&self.parts()?.node, &cap, caller).await
+        authorizing::allow_peer(&self.context()?.node, &cap, caller).await
     }
 
     async fn peer_list(&self) -> Result<Vec<PeerStatus>, Refusal> {
-        Ok(policy::peer_list(&self.parts()?))
+        Ok(policy::peer_list(&self.context()?))
     }
 
     async fn peer_remove(&self, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
-        policy::peer_remove(&self.parts()?.node, cap).await
+        policy::peer_remove(&self.context()?.node, cap).await
     }
 
     async fn vm_list(&self) -> Result<Vec<VmStatus>, Refusal> {
-        Ok(status::list(&self.parts()?).await)
+        Ok(status::list(&self.context()?).await)
     }
 
     async fn vm_show(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        status::show(&self.parts()?, &vm).await
+        status::show(&self.context()?, &vm).await
     }
 
     async fn vm_locate(&self, vm: VmSelector) -> Result<VmLocation, Refusal> {
-        relationships::locate(&self.parts()?, &vm).await
+        relationships::locate(&self.context()?, &vm).await
     }
 
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
-        let parts = self.parts()?;
-        reaching::check_data_ports(&parts, &vm, &request.to).await?;
-        match relationships::enable(&parts, &vm, request).await {
-            Err(refusal) => Err(reaching::with_remedy(&parts, &vm, refusal).await),
+        let context = self.context()?;
+        reaching::check_data_ports(&context, &vm, &request.to).await?;
+        match relationships::enable(&context, &vm, request).await {
+            Err(refusal) => Err(reaching::with_remedy(&context, &vm, refusal).await),
             enabled => enabled,
         }
     }
 
     async fn vm_disable(&self, vm: VmSelector, _wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal> {
-        relationships::disable(&self.parts()?, &vm).await
+        relationships::disable(&self.context()?, &vm).await
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-        relationships::transfer(&self.parts()?, &vm, request).await
+        relationships::transfer(&self.context()?, &vm, request).await
     }
 
     async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.parts()?, &vm, true).await
+        power::set(&self.context()?, &vm, true).await
     }
 
     async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.parts()?, &vm, false).await
+        power::set(&self.context()?, &vm, false).await
     }
 
     async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
-        power::stop_all(&self.parts()?.node).await
+        power::stop_all(&self.context()?.node).await
     }
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
-        watching::poll(&self.parts()?, request).await
+        watching::poll(&self.context()?, request).await
     }
 
     fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
@@ -292,83 +292,83 @@ impl Operations for Agent {
     }
 
     fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {
-        doctor::certificate_expiry(&self.parts().ok()?.node).map(Into::into)
+        doctor::certificate_expiry(&self.context().ok()?.node).map(Into::into)
     }
 
     async fn vm_pause(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::pause(&self.parts()?, &vm).await
+        pausing::pause(&self.context()?, &vm).await
     }
 
     async fn vm_resume(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resume(&self.parts()?, &vm).await
+        pausing::resume(&self.context()?, &vm).await
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        adjusting::set(&self.parts()?, &vm, request).await
+        adjusting::set(&self.context()?, &vm, request).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resync(&self.parts()?, &vm).await
+        pausing::resync(&self.context()?, &vm).await
     }
 
     async fn vm_reset_statistics(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::reset_statistics(&self.parts()?, &vm).await
+        pausing::reset_statistics(&self.context()?, &vm).await
     }
 
     async fn vm_seed(&self, vm: VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
-        seeds::seed(&self.parts()?, &vm, request).await
+        seeds::seed(&self.context()?, &vm, request).await
     }
 
     async fn point_list(&self, vm: VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-        points::list(&self.parts()?, &vm).await
+        points::list(&self.context()?, &vm).await
     }
 
     async fn point_export(&self, vm: VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
-        points::export(&self.parts()?, &vm, request).await
+        points::export(&self.context()?, &vm, request).await
     }
 
     async fn point_diff(&self, vm: VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
-        points::diff(&self.parts()?, &vm, request).await
+        points::diff(&self.context()?, &vm, request).await
     }
 
     async fn point_verify(&self, vm: VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
-        proofs::verify(&self.parts()?, &vm, request).await
+        proofs::verify(&self.context()?, &vm, request).await
     }
 
     async fn failover(&self, vm: VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-        failover::verb(&self.parts()?, &vm, request).await
+        failover::verb(&self.context()?, &vm, request).await
     }
 
     async fn failover_status(&self, vm: VmSelector) -> Result<FailoverStatus, Refusal> {
-        failover_status::status(&self.parts()?, &vm).await
+        failover_status::status(&self.context()?, &vm).await
     }
 
     async fn storage_list(&self) -> Result<StorageList, Refusal> {
-        storing::list(&self.parts()?).await
+        storing::list(&self.context()?).await
     }
 
     async fn storage_remove(&self, vm: VmSelector) -> Result<StorageRemoved, Refusal> {
-        storing::remove(&self.parts()?, &vm).await
+        storing::remove(&self.context()?, &vm).await
     }
 
     async fn network_show(&self, vm: VmSelector) -> Result<NetworkStatus, Refusal> {
-        network::show(&self.parts()?.node, &vm).await
+        network::show(&self.context()?.node, &vm).await
     }
 
     async fn network_set(&self, vm: VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
-        network::set(&self.parts()?.node, &vm, request).await
+        network::set(&self.context()?.node, &vm, request).await
     }
 
     async fn network_clear(&self, vm: VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
-        network::clear(&self.parts()?.node, &vm, request).await
+        network::clear(&self.context()?.node, &vm, request).await
     }
 
     async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal> {
-        Ok(network::map_list(&self.parts()?.node))
+        Ok(network::map_list(&self.context()?.node))
     }
 
     async fn network_map_status(&self) -> Result<Vec<NetworkMapStatus>, Refusal> {
-        Ok(network::map_status(&self.parts()?.node))
+        Ok(network::map_status(&self.context()?.node))
     }
 
     async fn network_map_add(
@@ -379,15 +379,15 @@ impl Operations for Agent {
     }
 
     async fn network_map_create(&self, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
-        network::map_add(&self.parts()?.node, request).await
+        network::map_add(&self.context()?.node, request).await
     }
 
     async fn network_map_remove(&self, request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal> {
-        network::map_remove(&self.parts()?.node, request).await
+        network::map_remove(&self.context()?.node, request).await
     }
 
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-        doctor::examine(&self.parts()?, wait).await
+        doctor::examine(&self.context()?, wait).await
     }
 
     async fn event_tail(&self, query: EventQuery) -> Result<Stream<Event>, Refusal> {

@@ -25,7 +25,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::question;
 use crate::node::question::Reply;
 use crate::node::targets::control_target;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
 use landfall_api::shapes::peer::{PeerMember, PeerRemoved, PeerStatus};
@@ -227,7 +227,7 @@ impl Watching {
 }
 
 /// The peers, by CAP.
-pub fn peer_list(Parts { node, watch, .. }: &Parts) -> Vec<PeerStatus> {
+pub fn peer_list(AgentContext { node, watch, .. }: &AgentContext) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
         let mut status = peer_status(node, peer);
         if let Some(since) = watch.silent_since(&peer.list.cap) {

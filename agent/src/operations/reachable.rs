@@ -36,8 +36,8 @@ pub async fn stay_reachable(agent: Agent) {
         sleep(CHECK_EVERY).await;
         while tasks.try_join_next().is_some() {}
         by_peer.retain(|_, task| !task.is_finished());
-        let Ok(parts) = agent.parts() else { continue };
-        for cap in parts.node.state().peers.iter().map(|(cap, _)| cap) {
+        let Ok(context) = agent.context() else { continue };
+        for cap in context.node.state().peers.iter().map(|(cap, _)| cap) {
             by_peer.entry(cap.clone()).or_insert_with(|| {
                 let (agent, cap) = (agent.clone(), cap.clone());
                 tasks.spawn(async move { _ = tokio::join!(hold_lines(&agent, &cap), announce_members(&agent, &cap)) })
@@ -45,14 +45,14 @@ pub async fn stay_reachable(agent: Agent) {
         }
         if udp_tried.elapsed() >= UDP_AGAIN {
             udp_tried = Instant::now();
-            parts.node.calls.return_to_udp().await;
+            context.node.calls.return_to_udp().await;
         }
     }
 }
 
 /// This node and its record of `cap`, as long as both are paired.
 fn paired(agent: &Agent, cap: &Fqdn) -> Option<(Node, Peer)> {
-    let node = agent.parts().ok()?.node;
+    let node = agent.context().ok()?.node;
     let peer = node.state().peers.get(cap)?.clone();
     Some((node, peer))
 }

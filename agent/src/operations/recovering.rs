@@ -15,7 +15,7 @@ use crate::decide::cluster::recovery::{self, RecoveryConditions};
 use crate::node::blocking::blocking;
 use crate::node::question;
 use crate::node::targets::control_target;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::events::Happening;
 use landfall_api::shapes::cluster::{ClusterRecover, ClusterRecovered};
 use landfall_replica::folder::leftover;
@@ -26,18 +26,18 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// Begins the cluster's next incarnation with this node alone, or reports what that would give up.
 pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
     let membership = agent.member()?;
-    let parts = &membership.control;
-    let node = &parts.node;
+    let context = &membership.control;
+    let node = &context.node;
     let state = membership.foresee().await?;
     let conditions = RecoveryConditions {
         node: node.name.to_string(),
         witness: node.config.witness,
         quorate: clusters::quorate(node),
-        answering: answering(parts, &state).await,
+        answering: answering(context, &state).await,
         others: state.members.keys().filter(|member| **member != node.me).count(),
     };
     let blockers = recovery::blockers(&conditions);
-    let survivor = Survivor { member: node.me, points: points(parts, &state).await, at: node.outside.clock.wall() };
+    let survivor = Survivor { member: node.me, points: points(context, &state).await, at: node.outside.clock.wall() };
     let given_up = state.given_up(&survivor);
     let mut answer = ClusterRecovered {
         node: node.name.clone(),
@@ -80,8 +80,8 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
 }
 
 /// The other members that answer, whatever they think of this one's state.
-async fn answering(parts: &Parts, state: &State) -> Vec<NodeName> {
-    let node = &parts.node;
+async fn answering(context: &AgentContext, state: &State) -> Vec<NodeName> {
+    let node = &context.node;
     let live: BTreeSet<MemberId> =
         node.view.borrow().iter().filter(|(_, seen)| seen.live).map(|(member, _)| *member).collect();
     let asked = state.members.values().filter(|member| member.id != node.me).map(|member| async {
@@ -95,11 +95,11 @@ async fn answering(parts: &Parts, state: &State) -> Vec<NodeName> {
 }
 
 /// The replicas of which this node has a complete point on its disks.
-async fn points(parts: &Parts, state: &State) -> BTreeSet<VmId> {
+async fn points(context: &AgentContext, state: &State) -> BTreeSet<VmId> {
     let mut points = BTreeSet::new();
     for replica in state.replicas.values() {
         let vm = replica.vm.id;
-        let Ok(folder) = parts.replicas.folder(&replica.storage, vm) else { continue };
+        let Ok(folder) = context.replicas.folder(&replica.storage, vm) else { continue };
         let found = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
         if found.ok().flatten().is_some_and(|manifest| !manifest.points.is_empty()) {
             points.insert(vm);

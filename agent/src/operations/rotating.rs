@@ -14,7 +14,7 @@ use crate::cluster::membership::rotation;
 use crate::node::no_quorum::no_quorum;
 use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
@@ -22,8 +22,8 @@ use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 const BEGIN_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Begins a rotation, ends one, or says what that would do.
-pub async fn rotate(parts: &Parts, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
-    let node = &parts.node;
+pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
+    let node = &context.node;
     let state = node.state();
     let cluster = state.found.as_ref().ok_or_else(no_quorum)?.cluster.clone();
     let given_up = if request.finish { given_up(&state) } else { Vec::new() };
@@ -31,33 +31,33 @@ pub async fn rotate(parts: &Parts, request: ClusterRotateCa) -> Result<ClusterRo
         (true, false) => (Vec::new(), rotation::retire(node, &state, true).await?),
         (true, true) if state.ca.rotation.is_none() => return Err(rotation::nothing_to_finish()),
         (true, true) => (Vec::new(), state.applied),
-        (false, dry_run) => begin(parts, dry_run).await?,
+        (false, dry_run) => begin(context, dry_run).await?,
     };
     let mut state = node.proposer.applied(position, Instant::now() + COMMIT_DEADLINE).await?;
     if let Some(wait) = request.wait_seconds.filter(|_| !request.dry_run) {
-        state = retired(parts, position, wait).await?;
+        state = retired(context, position, wait).await?;
     }
     Ok(ClusterRotation { cluster, rotated: !request.dry_run, ca: status(&state), missed, given_up })
 }
 
 /// Has the owner, whichever node it is, begin a rotation.
-async fn begin(parts: &Parts, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
-    let node = &parts.node;
+async fn begin(context: &AgentContext, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
+    let node = &context.node;
     if node.owner.acting().is_some() {
-        return rotation::begin(node, &parts.identity_files, dry_run).await;
+        return rotation::begin(node, &context.identity_files, dry_run).await;
     }
     let target = node.owner_target()?;
     question::rotate_ca(dry_run).ask(&node.calls, &target, BEGIN_DEADLINE).await?
 }
 
 /// Waits until the rotation that was begun at `position` is over.
-async fn retired(parts: &Parts, position: Position, wait: WaitSeconds) -> Result<Arc<State>, Refusal> {
-    let mut states = parts.node.consensus.watch_state();
+async fn retired(context: &AgentContext, position: Position, wait: WaitSeconds) -> Result<Arc<State>, Refusal> {
+    let mut states = context.node.consensus.watch_state();
     let over = |state: &Arc<State>| !state.ca.line.rotating || state.ca.line.changed > position;
     if let Ok(Ok(state)) = timeout(wait.duration(), states.wait_for(over)).await {
         return Ok(Arc::clone(&state));
     }
-    let missing = format!("it waits for {}", parts.node.state().names_waited_for().join(", "));
+    let missing = format!("it waits for {}", context.node.state().names_waited_for().join(", "));
     Err(timed_out("the new CA is committed, and both CAs are valid", &missing, wait))
 }
 

@@ -37,7 +37,7 @@ use crate::node::answers::mismatched;
 use crate::site::{self, ask_node, commands, overview, plans, protecting, screens};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::rewinding;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 use crate::vms::status::history;
 
@@ -57,46 +57,48 @@ fn has_result(run: &SiteRun) -> bool {
 pub async fn record_findings(agent: Agent) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(parts) = agent.parts().ok().filter(|parts| parts.node.owner.acting().is_some()) else { continue };
-        let state = parts.node.state();
+        let Some(context) = agent.context().ok().filter(|context| context.node.owner.acting().is_some()) else {
+            continue;
+        };
+        let state = context.node.state();
         if let Ok((number, _)) =
             commands::find(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
         {
-            drop(Box::pin(find_after(&parts, number)).await);
+            drop(Box::pin(find_after(&context, number)).await);
         }
     }
 }
 
-async fn find_after(parts: &Parts, run: u64) -> Result<Vec<(String, String)>, Refusal> {
-    let report = doctor::examine(parts, None).await?;
+async fn find_after(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
+    let report = doctor::examine(context, None).await?;
     let short = |text: String| text.chars().take(LETTERS_MAX).collect::<String>();
     let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
     let found: Vec<_> = found.map(|one| (short(format!("{} ({})", one.about, one.code)), short(one.message))).collect();
     // Without a quorum the report is still written.
-    drop(site::commit(&parts.node, SiteChange::Findings(run, found.clone())).await);
+    drop(site::commit(&context.node, SiteChange::Findings(run, found.clone())).await);
     Ok(found)
 }
 
 #[async_trait]
 impl SiteOperations for Agent {
     async fn site_status(&self) -> Result<SiteStatus, Refusal> {
-        Ok(overview::status(&self.parts()?).await)
+        Ok(overview::status(&self.context()?).await)
     }
 
     async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
-        Ok(overview::with_verdicts(&self.parts()?).await)
+        Ok(overview::with_verdicts(&self.context()?).await)
     }
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
-        site::adopting::adopt(&self.parts()?, request).await
+        site::adopting::adopt(&self.context()?, request).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        protecting::protect(&self.parts()?, request).await
+        protecting::protect(&self.context()?, request).await
     }
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
-        site::commit(&self.parts()?.node, SiteChange::Protect(None)).await?;
+        site::commit(&self.context()?.node, SiteChange::Protect(None)).await?;
         self.site_status().await
     }
 
@@ -105,30 +107,30 @@ impl SiteOperations for Agent {
     }
 
     async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
-        let parts = self.parts()?;
-        commands::begin(&parts, start, format!("{caller} at {}", parts.node.name)).await
+        let context = self.context()?;
+        commands::begin(&context, start, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn host_lost(&self, request: LostHost, caller: Caller) -> Result<RunStatus, Refusal> {
-        let parts = self.parts()?;
-        Box::pin(site::lost_host::begin(&parts, request, format!("{caller} at {}", parts.node.name))).await
+        let context = self.context()?;
+        Box::pin(site::lost_host::begin(&context, request, format!("{caller} at {}", context.node.name))).await
     }
 
     async fn vms_restart(&self, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-        crate::vms::actions::restarting::restart(&self.parts()?, request).await
+        crate::vms::actions::restarting::restart(&self.context()?, request).await
     }
 
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
-        commands::status(&self.parts()?, run)
+        commands::status(&self.context()?, run)
     }
 
     async fn run_cancel(&self, run: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
-        commands::cancel(&self.parts()?, run, request).await
+        commands::cancel(&self.context()?, run, request).await
     }
 
     async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
-        let parts = &self.parts()?;
-        let state = parts.node.state();
+        let context = &self.context()?;
+        let state = context.node.state();
         let (id, run) = commands::find(&state, run, has_result)?;
         if !has_result(run) {
             let refusal = Refusal::new(Class::Refused, "run_under_way", format!("run {id} has no result yet"));
@@ -136,14 +138,15 @@ impl SiteOperations for Agent {
         }
         let findings = match &run.findings {
             Some(findings) => findings.clone(),
-            None => Box::pin(find_after(parts, id)).await?,
+            None => Box::pin(find_after(context, id)).await?,
         };
         let earlier = state
             .site
             .runs_with(&run.peer)
             .filter(|(number, _)| *number < id)
             .find_map(|(_, run)| run.findings.as_deref());
-        let pictures = run.vms.iter().map(|row| async move { Some((row.vm, screens::fetch(parts, run, row).await?)) });
+        let pictures =
+            run.vms.iter().map(|row| async move { Some((row.vm, screens::fetch(context, run, row).await?)) });
         let screenshots: BTreeMap<_, _> = join_all(pictures).await.into_iter().flatten().collect();
         let report = Report {
             run: &run_view::status(&state, Some(id), run, None),
@@ -157,15 +160,15 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
-        plans::set_boot(&self.parts()?, &vm, request).await
+        plans::set_boot(&self.context()?, &vm, request).await
     }
 
     async fn vm_guest(&self, vm: VmSelector) -> Result<GuestStatus, Refusal> {
-        let parts = self.parts()?;
-        let state = parts.node.state();
-        let vm = state.vm(resolve(&parts.node, &vm).await?);
+        let context = self.context()?;
+        let state = context.node.state();
+        let vm = state.vm(resolve(&context.node, &vm).await?);
         let test = vm.test.ok_or_else(|| no_failover(vm.id))?;
-        let MemberAnswer::Guest(signs) = ask_node(&parts, test.node, MemberRequest::Guest(vm.id), DEADLINE).await?
+        let MemberAnswer::Guest(signs) = ask_node(&context, test.node, MemberRequest::Guest(vm.id), DEADLINE).await?
         else {
             return Err(mismatched("its host"));
         };
@@ -179,12 +182,12 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_connection(&self, vm: VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
-        site::connecting::ask(&self.parts()?, &vm, request).await
+        site::connecting::ask(&self.context()?, &vm, request).await
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
-        let parts = self.parts()?;
-        let (state, id) = (parts.node.state(), resolve(&parts.node, &vm).await?);
+        let context = self.context()?;
+        let (state, id) = (context.node.state(), resolve(&context.node, &vm).await?);
         let started = state.site.runs.iter().filter(|(_, run)| run.arrives);
         let started =
             started.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
@@ -193,18 +196,19 @@ impl SiteOperations for Agent {
                 .remedy("`landfall site drill` takes a screenshot if the VM has a video device")
         };
         let (number, run, row, started_at) = started.last().ok_or_else(none)?;
-        let png = screens::fetch(&parts, run, row).await.ok_or_else(none)?;
+        let png = screens::fetch(&context, run, row).await.ok_or_else(none)?;
         Ok(Screenshot { run: number, started_at: started_at.into(), png: data_encoding::BASE64.encode(&png) })
     }
 
     async fn vm_history(&self, vm: VmSelector) -> Result<Vec<HistorySample>, Refusal> {
-        let parts = self.parts()?;
-        let state = parts.node.state();
-        let vm = state.vm(resolve(&parts.node, &vm).await?);
+        let context = self.context()?;
+        let state = context.node.state();
+        let vm = state.vm(resolve(&context.node, &vm).await?);
         let Some(member) = vm.replica.map(|replica| replica.holder).or_else(|| vm.primary?.sender) else {
             return Ok(Vec::new());
         };
-        let MemberAnswer::History(samples) = ask_node(&parts, member, MemberRequest::History(vm.id), DEADLINE).await?
+        let MemberAnswer::History(samples) =
+            ask_node(&context, member, MemberRequest::History(vm.id), DEADLINE).await?
         else {
             return Err(mismatched("its host"));
         };
@@ -215,15 +219,15 @@ impl SiteOperations for Agent {
     }
 
     async fn branch_export(&self, vm: VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
-        crate::vms::actions::branches::export(&self.parts()?, &vm, request).await
+        crate::vms::actions::branches::export(&self.context()?, &vm, request).await
     }
 
     async fn vm_exports(&self, vm: VmSelector) -> Result<VmExports, Refusal> {
-        crate::vms::actions::exports::list(&self.parts()?, &vm, false).await
+        crate::vms::actions::exports::list(&self.context()?, &vm, false).await
     }
 
     async fn vm_exports_stop(&self, vm: VmSelector) -> Result<VmExports, Refusal> {
-        crate::vms::actions::exports::list(&self.parts()?, &vm, true).await
+        crate::vms::actions::exports::list(&self.context()?, &vm, true).await
     }
 
     async fn vm_trail(&self, vm: VmSelector) -> Result<TrailStatus, Refusal> {
@@ -231,48 +235,48 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_ticks(&self, vm: VmSelector, request: TrailQuery) -> Result<TrailStatus, Refusal> {
-        rewinding::trail(&self.parts()?, &vm, request).await
+        rewinding::trail(&self.context()?, &vm, request).await
     }
 
     async fn point_make(&self, vm: VmSelector, request: PointChoice) -> Result<PointStatus, Refusal> {
-        rewinding::make(&self.parts()?, &vm, request).await
+        rewinding::make(&self.context()?, &vm, request).await
     }
 
     async fn point_create(&self, vm: VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
-        rewinding::create(&self.parts()?, &vm, request).await
+        rewinding::create(&self.context()?, &vm, request).await
     }
 
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
-        let parts = self.parts()?;
-        site::restoring::begin(&parts, &vm, request, format!("{caller} at {}", parts.node.name)).await
+        let context = self.context()?;
+        site::restoring::begin(&context, &vm, request, format!("{caller} at {}", context.node.name)).await
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-        rewinding::holds(&self.parts()?, &vm).await
+        rewinding::holds(&self.context()?, &vm).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
-        crate::vms::actions::unbarring::unbar(&self.parts()?, &vm, request).await
+        crate::vms::actions::unbarring::unbar(&self.context()?, &vm, request).await
     }
 
     async fn point_remove(&self, vm: VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {
-        site::removing::remove(&self.parts()?, &vm, request).await
+        site::removing::remove(&self.context()?, &vm, request).await
     }
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
-        let parts = self.parts()?;
-        Ok(history::branches(&parts, resolve(&parts.node, &vm).await?).await)
+        let context = self.context()?;
+        Ok(history::branches(&context, resolve(&context.node, &vm).await?).await)
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
-        let (parts, PointFiles { point, path, file_system, dir, .. }) = (&self.parts()?, request);
+        let (context, PointFiles { point, path, file_system, dir, .. }) = (&self.context()?, request);
         let folder = dir.map(|dir| dir.to_string_lossy().into_owned());
-        let (point, member, found) = with_point(parts, &vm, point, |vm, member, point| {
+        let (point, member, found) = with_point(context, &vm, point, |vm, member, point| {
             let (point, path, file_system, folder) =
                 (point.sequence, path.clone(), file_system.clone(), folder.clone());
             let asked = MemberRequest::Files(FilesRequest { vm, point, path, file_system, folder });
             async move {
-                match ask_node(parts, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
+                match ask_node(context, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
                     MemberAnswer::Files(found) => Ok((point, member, found)),
                     _ => Err(mismatched("its holder")),
                 }
@@ -282,7 +286,7 @@ impl SiteOperations for Agent {
         let (file, bytes) = found.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
         Ok(GuestFiles {
             point,
-            node: name(&parts.node.state(), member),
+            node: name(&context.node.state(), member),
             lines: found.lines,
             left_out: found.left_out,
             file,

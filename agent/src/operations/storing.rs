@@ -16,7 +16,7 @@ use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::no_quorum::no_quorum;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::ask;
 use landfall_api::events::Happening;
 use landfall_api::shapes::places::SilentNode;
@@ -28,21 +28,21 @@ use landfall_replica::folder::leftover::remove as remove_folder;
 const STORED_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Which replicas have files on the nodes of the cluster, the largest first.
-pub(super) async fn list(parts: &Parts) -> Result<StorageList, Refusal> {
-    let state = parts.node.state();
+pub(super) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
+    let state = context.node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), stored_at(parts, member).await) });
+    let asked = hosts.map(|member| async { (member.node.clone(), stored_at(context, member).await) });
     Ok(listed(&state, join_all(asked).await))
 }
 
 /// What `member` has stored, or why that is not known.
-async fn stored_at(parts: &Parts, member: &Member) -> Result<Vec<StoredFiles>, String> {
+async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<StoredFiles>, String> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
-        let (part, more) = if member.id == parts.node.me {
-            parts.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
+        let (part, more) = if member.id == context.node.me {
+            context.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
         } else {
-            ask(&parts.node, member, &question::stored(after), STORED_DEADLINE).await?
+            ask(&context.node, member, &question::stored(after), STORED_DEADLINE).await?
         };
         let last = part.last().map(|files| files.vm);
         all.extend(part);
@@ -88,13 +88,13 @@ fn row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
 }
 
 /// Removes the files of one replica from this node. What the cluster needs, or anybody may need, is refused.
-pub(super) async fn remove(parts: &Parts, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
-    let node = &parts.node;
+pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
+    let node = &context.node;
     // A replica may have come back by a commit that this node has not applied yet.
     if !confirm::is_current(node).await {
         return Err(no_quorum());
     }
-    let stored = parts.replicas.stored().await?;
+    let stored = context.replicas.stored().await?;
     let id = named(vm, &stored)?;
     let (mut paths, mut freed_bytes) = (Vec::new(), 0);
     for (stored, standing) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
@@ -107,7 +107,7 @@ pub(super) async fn remove(parts: &Parts, vm: &VmSelector) -> Result<StorageRemo
             return Err(in_use(why).remedy(what_frees(&node.state(), id)));
         }
         let Some(manifest) = stored.manifest else { continue };
-        let aside = parts.replicas.set_aside(id, folder.clone(), manifest).await?;
+        let aside = context.replicas.set_aside(id, folder.clone(), manifest).await?;
         let aside =
             aside.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&aside)).await?;
@@ -157,11 +157,12 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
 }
 
 /// What is left here of replicas that have ended, by storage location.
-pub(super) async fn ended(parts: &Parts) -> Result<Vec<Left>, Refusal> {
+pub(super) async fn ended(context: &AgentContext) -> Result<Vec<Left>, Refusal> {
     let mut left: BTreeMap<String, (usize, u64)> = BTreeMap::new();
-    for (stored, _) in parts.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
+    for (stored, _) in
+        context.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
     {
-        let at = left.entry(format!("{}:{}", parts.node.name, stored.storage)).or_default();
+        let at = left.entry(format!("{}:{}", context.node.name, stored.storage)).or_default();
         *at = (at.0 + 1, at.1.saturating_add(stored.bytes));
     }
     Ok(left.into_iter().map(|(at, (replicas, bytes))| Left { at, replicas, bytes }).collect())

@@ -22,7 +22,7 @@ use crate::decide::operations::{causes, notice_text};
 use crate::node::heard;
 use crate::node::peers::first_answer;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// Keeps track of which peers are silent, as long as the agent runs.
 pub async fn watch_peers(agent: Agent) {
@@ -32,7 +32,7 @@ pub async fn watch_peers(agent: Agent) {
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        let Ok(Parts { node, watch, .. }) = &agent.parts() else { continue };
+        let Ok(AgentContext { node, watch, .. }) = &agent.context() else { continue };
         let (state, asked_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
             state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
@@ -67,12 +67,12 @@ pub async fn watch_peers(agent: Agent) {
 }
 
 /// What `doctor` says of silent peers and of this node's installation.
-pub(super) fn findings(parts: &Parts) -> Vec<Finding> {
-    let state = parts.node.state();
+pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
     let mut found: Vec<Finding> =
-        parts.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
+        context.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
-        let about = parts.node.name.to_string();
+        let about = context.node.name.to_string();
         found.push(Finding {
             level: Level::Warning,
             code: code.into(),
@@ -81,7 +81,7 @@ pub(super) fn findings(parts: &Parts) -> Vec<Finding> {
             remedy: remedy.into(),
         });
     };
-    if parts.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
+    if context.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
         warn("no_sendmail", "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
     }
     if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
@@ -92,8 +92,8 @@ pub(super) fn findings(parts: &Parts) -> Vec<Finding> {
 }
 
 /// The notice that this node is to deliver now, if any.
-pub(super) async fn poll(parts: &Parts, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
-    let Parts { node, watch, .. } = parts;
+pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
+    let AgentContext { node, watch, .. } = context;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
     let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
@@ -124,7 +124,7 @@ pub(super) async fn poll(parts: &Parts, asked: NoticePoll) -> Result<NoticeDue, 
     if !speaks || (due.mail.is_none() && !asked.hook) {
         return Ok(due);
     }
-    let report = doctor::examine(parts, None).await?;
+    let report = doctor::examine(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
     let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), "no_quorum" | "no_owner");
     let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);

@@ -11,7 +11,7 @@ use super::capture::discard;
 use super::parcel::{Parcel, Purpose, Wrapper};
 use super::progress::Progress;
 use super::record::PointContent;
-use super::session::{Session, Trouble};
+use super::session::{Session, SessionError};
 use super::{EXTENTS_AHEAD, Sender, SenderState};
 use crate::decide::send::flight::{Back, Fate, back, fate};
 use crate::node::blocking::blocking;
@@ -20,7 +20,7 @@ use landfall_replica::image::ChangeSetReader;
 
 impl Sender {
     /// Decides what becomes of the change set in flight, by what the holder has.
-    pub(super) async fn reconcile_flight(&self, line: &mut SenderState, session: &Session) -> Result<(), Trouble> {
+    pub(super) async fn reconcile_flight(&self, line: &mut SenderState, session: &Session) -> Result<(), SessionError> {
         let Some(flight) = &line.flight else { return Ok(()) };
         match fate(flight, session.newest, session.staged, &self.primary.vm.disks) {
             Fate::Resend => Ok(()),
@@ -44,7 +44,7 @@ impl Sender {
         }
     }
 
-    pub(super) async fn drop_flight(&self, line: &mut SenderState) -> Result<(), Trouble> {
+    pub(super) async fn drop_flight(&self, line: &mut SenderState) -> Result<(), SessionError> {
         line.flight = None;
         // They are of the instant that is dropped.
         line.record.scans.clear();
@@ -52,10 +52,10 @@ impl Sender {
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
-    pub(super) async fn fall_back(&self, line: &mut SenderState, trouble: &Trouble) -> Result<(), Trouble> {
-        let back = match trouble {
-            Trouble::Refused(refusal) => back(Code::of(refusal)),
-            Trouble::Spoilt(_) => Back::Recapture,
+    pub(super) async fn fall_back(&self, line: &mut SenderState, error: &SessionError) -> Result<(), SessionError> {
+        let back = match error {
+            SessionError::Refused(refusal) => back(Code::of(refusal)),
+            SessionError::Spoilt(_) => Back::Recapture,
             _ => Back::Resend,
         };
         if back == Back::Resend {
@@ -76,9 +76,9 @@ impl Sender {
         line: &SenderState,
         session: &mut Session,
         turn: &mut Turn,
-    ) -> Result<Option<(Point, bool)>, Trouble> {
+    ) -> Result<Option<(Point, bool)>, SessionError> {
         let Some(mut change_set) = line.flight.clone() else {
-            return Err(Trouble::Lost("there is nothing to send".to_owned()));
+            return Err(SessionError::Lost("there is nothing to send".to_owned()));
         };
         let staged = session.staged.filter(|staged| staged.tip == change_set.tip);
         change_set.resume_at = staged.map_or(0, |staged| staged.extents);
@@ -95,7 +95,7 @@ impl Sender {
         let progress = (line.progress.is_none() && line.record.points.is_empty() && session.lists_points())
             .then(|| Progress::of(self, total));
         while let Some(extent) = spool.recv().await {
-            let parcel = extent.map_err(Trouble::Spoilt)?;
+            let parcel = extent.map_err(SessionError::Spoilt)?;
             progress.iter().chain(&line.progress).for_each(|progress| progress.sent(parcel.content));
             session.carry(parcel, Some(&mut *turn)).await?;
             extents += 1;
@@ -142,7 +142,7 @@ impl Sender {
         line: &mut SenderState,
         mut point: Point,
         confirmed: bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), SessionError> {
         let Some(flight) = line.flight.take() else { return Ok(()) };
         if !confirmed {
             point.state = PointState::Unconfirmed;

@@ -15,7 +15,7 @@ use crate::decide::send::cycle::Cycle;
 use crate::decide::send::resync::{self, Indexes};
 use crate::decide::send::window::Ended;
 use crate::node::blocking::blocking;
-use crate::send::session::{Session, Trouble};
+use crate::send::session::{Session, SessionError};
 use landfall_api::events::Happening;
 
 /// How often a scheduled first copy checks the wall clock, which may be set meanwhile.
@@ -36,18 +36,18 @@ pub(super) struct Begun {
 }
 
 /// Whether sending waits for an operator, the window or a grown disk. None of these is a failure.
-pub(super) fn is_held(trouble: &Trouble) -> bool {
-    match trouble {
-        Trouble::Refused(refusal) => Code::of(refusal) == Some(Code::PausedAtReplica),
-        Trouble::Here(refusal) => matches!(Code::of(refusal), Some(Code::ResyncRequired | Code::DiskGrowing)),
+pub(super) fn is_held(error: &SessionError) -> bool {
+    match error {
+        SessionError::Refused(refusal) => Code::of(refusal) == Some(Code::PausedAtReplica),
+        SessionError::Here(refusal) => matches!(Code::of(refusal), Some(Code::ResyncRequired | Code::DiskGrowing)),
         _ => false,
     }
 }
 
 /// Whether the VM is temporarily unreadable: another program works on it, a replaced sender or a seed still reads it,
 /// or it has left this node and another node is about to send it.
-pub(super) fn is_busy(trouble: &Trouble) -> bool {
-    let Trouble::Here(refusal) = trouble else { return false };
+pub(super) fn is_busy(error: &SessionError) -> bool {
+    let SessionError::Here(refusal) = error else { return false };
     Code::of(refusal) == Some(Code::VmBusy)
         || ["vm_frozen", "vm_shuts_down"].contains(&refusal.code.as_str())
         || (refusal.class == Class::NotFound && refusal.code == "not_found")
@@ -62,8 +62,8 @@ impl Sender {
 
     /// Whether the VM is held over its shutdown, which has a deadline of its own. Then no fault is shown: a run gives up on
     /// one that lasts.
-    pub(super) fn waits_for_shutdown(&self, trouble: &Trouble) -> bool {
-        let is = |code: &str| matches!(trouble, Trouble::Here(refusal) if refusal.code == code);
+    pub(super) fn waits_for_shutdown(&self, error: &SessionError) -> bool {
+        let is = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         let is_leaving = state.vm(vm).departure.is_some() || state.planned_restart(vm).is_some();
         let waits = is("vm_shuts_down") || (is("vm_frozen") && (is_leaving || state.site.restore_of(vm).is_some()));

@@ -10,7 +10,7 @@ use landfall_proto::id::Epoch;
 use landfall_proto::message::broker::Location;
 use landfall_proto::model::Primary;
 
-use super::session::Trouble;
+use super::session::SessionError;
 use super::{Sender, SenderState};
 use crate::node::assignment;
 
@@ -38,14 +38,14 @@ impl Sender {
     }
 
     /// The last known location of the replica, else the CAP's answer.
-    pub(super) async fn locate(&mut self, line: &mut SenderState) -> Result<Location, Trouble> {
+    pub(super) async fn locate(&mut self, line: &mut SenderState) -> Result<Location, SessionError> {
         if let Some(at) = &line.at {
             return Ok(at.clone());
         }
         self.activity(Activity::Locating);
         if self.is_own() {
             let (state, vm) = (self.node.state(), self.primary.vm.id);
-            let replica = state.replicas.get(&vm).ok_or(Trouble::NotHere)?;
+            let replica = state.replicas.get(&vm).ok_or(SessionError::NotHere)?;
             return Ok(line.at.insert(assignment::location(&state, replica)?).clone());
         }
         if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
@@ -64,7 +64,7 @@ impl Sender {
             }
             Ok(at) => at,
             Err(refusal) if Code::of(&refusal) == Some(Code::NoReplica) => self.place_again(None).await?,
-            Err(refusal) => return Err(Trouble::Refused(refusal)),
+            Err(refusal) => return Err(SessionError::Refused(refusal)),
         };
         line.at = Some(at.clone());
         let message = format!("{} was asked: {} receives {}", self.primary.to, at.node, self.primary.vm.name);
@@ -75,12 +75,12 @@ impl Sender {
     }
 
     /// Places the replica anew, because the other side keeps none or its node does not answer.
-    async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, Trouble> {
+    async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, SessionError> {
         self.activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &self.primary;
         let (frequency, recovery_points, lineage) = (*frequency, *recovery_points, self.node.state().lineage(vm.id));
         let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of, lineage };
         let placed = self.broker.place(wish, BROKER_DEADLINE).await;
-        placed.map(|(at, _)| at).map_err(Trouble::Refused)
+        placed.map(|(at, _)| at).map_err(SessionError::Refused)
     }
 }

@@ -82,7 +82,7 @@ use crate::send::limits::Pace;
 use crate::send::moved::unless_moved;
 use crate::send::places::Places;
 use crate::send::record::Record;
-use crate::send::session::{Meter, Session, Trouble};
+use crate::send::session::{Meter, Session, SessionError};
 use crate::send::state::{SenderState, load};
 use crate::send::tally::Tally;
 use crate::send::transfers::Transfers;
@@ -191,7 +191,7 @@ impl Sender {
         let before = self.tally.traffic();
         let mut progressed = began;
         loop {
-            let trouble = match Box::pin(self.attempt(line)).await {
+            let error = match Box::pin(self.attempt(line)).await {
                 Ok(Landed::Part) => {
                     failures = 0;
                     redirects = 0;
@@ -203,43 +203,43 @@ impl Sender {
                     let took = self.node.outside.clock.now().since(began);
                     return self.end_cycle(line, took, self.tally.traffic().since(before), failures);
                 }
-                Err(trouble) => trouble,
+                Err(error) => error,
             };
-            line.failed(&trouble);
+            line.failed(&error);
             self.tally.save(&self.sender_folder.folder).await;
-            if logged.replace(trouble.refusal()) != Some(trouble.refusal()) {
-                tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", trouble.refusal());
+            if logged.replace(error.refusal()) != Some(error.refusal()) {
+                tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", error.refusal());
             }
-            match trouble {
-                Trouble::Moved(to) if redirects < REDIRECTS => {
+            match error {
+                SessionError::Moved(to) if redirects < REDIRECTS => {
                     redirects += 1;
                     self.follow(line, *to);
                     continue;
                 }
-                Trouble::NotHere => line.at = None,
+                SessionError::NotHere => line.at = None,
                 _ => {}
             }
             let is_early = self.node.outside.clock.now().since(progressed) < self.quiet_while_busy();
-            if self.waits_for_shutdown(&trouble) || (hold::is_busy(&trouble) && is_early) {
+            if self.waits_for_shutdown(&error) || (hold::is_busy(&error) && is_early) {
                 self.activity(Activity::Waiting);
                 sleep(busy::PAUSE).await;
                 continue;
             }
-            let held = hold::is_held(&trouble);
+            let held = hold::is_held(&error);
             failures += 1;
             if !held {
-                self.tally.failed(trouble.is_of_network());
+                self.tally.failed(error.is_of_network());
             }
             let mut jitter = [0];
             self.node.outside.random.fill(&mut jitter);
-            let how = trouble.failure();
+            let how = error.failure();
             line.silent = line.at.as_ref().map(|at| at.epoch).filter(|_| how == Failure::NoNode);
             let again = cycle::again(failures, how, jitter[0]);
             // A node that reports a pause is the holder, so the CAP need not be asked.
             if again.ask_cap && !held {
                 line.at = None;
             }
-            let fault = if is_early { trouble.refusal() } else { lasting(trouble.refusal()) };
+            let fault = if is_early { error.refusal() } else { lasting(error.refusal()) };
             self.figures.send_modify(|figures| {
                 figures.activity = Activity::Retrying.word().to_owned();
                 figures.fault = Some(fault);
@@ -247,7 +247,7 @@ impl Sender {
             });
             self.back_off(line, again.after).await;
             if failures == 1 {
-                let message = format!("sending {} failed: {}", self.primary.vm.name, trouble.refusal());
+                let message = format!("sending {} failed: {}", self.primary.vm.name, error.refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
@@ -274,7 +274,7 @@ impl Sender {
     }
 
     /// One try to bring the point that is due to the holder, or the next part of it.
-    async fn attempt(&mut self, line: &mut SenderState) -> Result<Landed, Trouble> {
+    async fn attempt(&mut self, line: &mut SenderState) -> Result<Landed, SessionError> {
         let was_unadmitted = std::mem::replace(&mut line.unadmitted, true);
         self.listen(line);
         let at = self.locate(line).await?;
@@ -301,8 +301,8 @@ impl Sender {
         self.activity(if is_part && !session.lists_points() { Activity::Copying } else { Activity::Sending });
         let sent = unless_moved(self.heard.clone(), &at, self.send_flight(line, &mut session, &mut turn)).await;
         drop(turn);
-        if let Err(trouble) = &sent {
-            self.fall_back(line, trouble).await?;
+        if let Err(error) = &sent {
+            self.fall_back(line, error).await?;
         }
         let sent = sent?;
         session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
@@ -341,7 +341,7 @@ impl Sender {
         self.figures.send_modify(|figures| activity.word().clone_into(&mut figures.activity));
     }
 
-    async fn open(&mut self, line: &SenderState, at: &Location) -> Result<Session, Trouble> {
+    async fn open(&mut self, line: &SenderState, at: &Location) -> Result<Session, SessionError> {
         let (vm, epoch, disks) = (self.primary.vm.id, at.epoch, self.primary.vm.disks.clone());
         let hello = match self.is_own() {
             true => Hello::SendOwn { form: Form, vm, epoch, disks },
@@ -368,7 +368,7 @@ impl Sender {
     }
 
     /// Stores the holder's list of points durably: if the holder dies, only the sender knows them.
-    async fn learn(&self, line: &mut SenderState, session: &Session) -> Result<(), Trouble> {
+    async fn learn(&self, line: &mut SenderState, session: &Session) -> Result<(), SessionError> {
         if !line.record.learn(&session.points) {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::backlog::Backlog;
-use super::session::Trouble;
+use super::session::SessionError;
 
 use super::{Sender, SenderState};
 use crate::node::blocking::blocking;
@@ -78,7 +78,7 @@ impl Sender {
     }
 
     /// Drops the change set in flight and refuses, if it changes what is in `doubt`.
-    pub(super) async fn refuse_older_disks(&self, line: &mut SenderState, doubt: Doubt) -> Result<(), Trouble> {
+    pub(super) async fn refuse_older_disks(&self, line: &mut SenderState, doubt: Doubt) -> Result<(), SessionError> {
         let Doubt { run, taken_at, has_differences, roots } = doubt;
         let mut captured = line.flight.iter().flat_map(|set| &set.disks);
         let differs =
@@ -100,6 +100,6 @@ impl Sender {
         );
         let refusal = Refusal::new(Class::Refused, OLDER_DISKS, message).field("vm").remedy(remedy);
         line.outdated = Some(Outdated { run, refusal: refusal.clone() });
-        Err(Trouble::Here(refusal))
+        Err(SessionError::Here(refusal))
     }
 }

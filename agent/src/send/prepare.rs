@@ -19,7 +19,7 @@ use landfall_vm::instant::Mark;
 
 use super::backlog::{Backlog, DiskBacklog};
 use super::reshape::format_change;
-use super::session::{Session, Trouble};
+use super::session::{Session, SessionError};
 use super::{Sender, SenderState, left_out, room};
 use crate::decide::send::resync::Indexes;
 use crate::node::half_written::{half_written, is_half_written};
@@ -34,7 +34,7 @@ fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
 
 impl Sender {
     /// The backlog against what the holder of `session` has. It has an index for each disk.
-    pub(super) async fn prepare(&self, line: &mut SenderState, session: &mut Session) -> Result<Backlog, Trouble> {
+    pub(super) async fn prepare(&self, line: &mut SenderState, session: &mut Session) -> Result<Backlog, SessionError> {
         self.refuse_unsendable()?;
         let mut saved = self.saved_backlog().await?;
         let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
@@ -138,7 +138,7 @@ impl Sender {
         mut backlog: Backlog,
         replaced: &Replaced,
         session: &mut Session,
-    ) -> Result<Backlog, Trouble> {
+    ) -> Result<Backlog, SessionError> {
         left_out::fault_of_others(&self.primary, &self.report()?).map_or(Ok(()), Err)?;
         let reads_by_instants = self.node.vms.abilities().await?.reads_by_instants;
         for (place, spec) in self.primary.vm.disks.iter().enumerate() {
@@ -172,7 +172,7 @@ impl Sender {
 }
 
 /// Whether the holder has only zeroes of `disk`, because it does not know that disk.
-async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, Trouble> {
+async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
     if session.newest.is_none() && !session.comparable {
         return Ok(true);
     }

@@ -22,7 +22,7 @@ use super::direct::Pass;
 use super::folder::SenderFolder;
 use super::progress::Progress;
 use super::senders::Senders;
-use super::session::{Session, Trouble};
+use super::session::{Session, SessionError};
 use super::sources::DiskSource;
 use super::{Sender, SenderState, room};
 use crate::decide::send::rounds::{CYCLE_MOST, Closing};
@@ -46,7 +46,7 @@ impl Senders {
 
 impl Sender {
     /// Spools the next part, or the change set of a point.
-    pub(super) async fn take_flight(&self, line: &mut SenderState, session: &mut Session) -> Result<(), Trouble> {
+    pub(super) async fn take_flight(&self, line: &mut SenderState, session: &mut Session) -> Result<(), SessionError> {
         // An older holder takes the pieces of a first copy, too.
         let has_rounds = self.takes_parts(session) || !session.lists_points();
         if !has_rounds {

@@ -42,7 +42,7 @@ const ANSWERS: usize = 4;
 
 /// Why a session ended.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum SessionError {
     /// The replica is received elsewhere.
     Moved(Box<Location>),
     /// This node does not receive the replica, and does not know the holder.
@@ -59,13 +59,13 @@ pub enum Trouble {
     Here(Refusal),
 }
 
-impl From<Refusal> for Trouble {
+impl From<Refusal> for SessionError {
     fn from(refusal: Refusal) -> Self {
         Self::Here(refusal)
     }
 }
 
-impl Trouble {
+impl SessionError {
     /// Whether the other node did not answer, or the connection broke.
     pub fn is_of_network(&self) -> bool {
         matches!(self, Self::NoNode(_) | Self::Lost(_))
@@ -151,24 +151,24 @@ impl Session {
         place: Place,
         hello: &Hello,
         meter: Meter,
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, SessionError> {
         let opened = calls.open(target, Alpn::Data, OPEN_DEADLINE).await;
         let Streams { send: mut stream, receive: mut recv, link } =
-            opened.map_err(|error| Trouble::NoNode(error.to_string()))?;
+            opened.map_err(|error| SessionError::NoNode(error.to_string()))?;
         let most = Alpn::Data.frame_max();
-        let hello = frame::encode(hello, most).map_err(|error| Trouble::Lost(error.to_string()))?;
+        let hello = frame::encode(hello, most).map_err(|error| SessionError::Lost(error.to_string()))?;
         meter.tally.count_traffic(0, hello.len() as u64);
-        stream.write_all(&hello).await.map_err(|error| Trouble::Lost(error.to_string()))?;
+        stream.write_all(&hello).await.map_err(|error| SessionError::Lost(error.to_string()))?;
         let (newest, staged, comparable, mut points, confirmed) = loop {
             let welcome = timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await;
-            let welcome = welcome.map_err(|_| Trouble::NoNode(format!("{} does not answer", target.address)))?;
-            match welcome.map_err(Trouble::Lost)? {
+            let welcome = welcome.map_err(|_| SessionError::NoNode(format!("{} does not answer", target.address)))?;
+            match welcome.map_err(SessionError::Lost)? {
                 Welcome::Ready { newest, staged, comparable, points, confirmed } => {
                     break (newest, staged, comparable, points, confirmed);
                 }
-                Welcome::Moved(to) => return Err(Trouble::Moved(Box::new(to))),
-                Welcome::NotHere => return Err(Trouble::NotHere),
-                Welcome::Refused(refusal) => return Err(Trouble::Refused(refusal)),
+                Welcome::Moved(to) => return Err(SessionError::Moved(Box::new(to))),
+                Welcome::NotHere => return Err(SessionError::NotHere),
+                Welcome::Refused(refusal) => return Err(SessionError::Refused(refusal)),
                 Welcome::Working(_) => {}
             }
         };
@@ -218,7 +218,7 @@ impl Session {
     }
 
     /// Asks for the hashes of some runs of nodes, in one round trip.
-    pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Trouble> {
+    pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, SessionError> {
         let mut frames = Vec::new();
         for Question { node_bytes, first, count } in questions.iter().copied() {
             frames.extend(encode(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count })?);
@@ -239,12 +239,12 @@ impl Session {
 
     /// Sends one extent, either of a begun change set or to fill a replica that has no point yet. A change set yields
     /// its transfer slot through `turn`.
-    pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), Trouble> {
+    pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), SessionError> {
         self.write(parcel.frame, parcel.content, turn).await
     }
 
     /// Begins a change set.
-    pub async fn begin(&mut self, change_set: ChangeSet) -> Result<(), Trouble> {
+    pub async fn begin(&mut self, change_set: ChangeSet) -> Result<(), SessionError> {
         self.send(&DataRequest::Begin(change_set)).await?;
         match self.answer().await? {
             DataAnswer::Go => Ok(()),
@@ -253,7 +253,7 @@ impl Session {
     }
 
     /// Ends the change set. Returns the point, and whether the holder confirmed that it still is the holder.
-    pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), Trouble> {
+    pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), SessionError> {
         self.send(&DataRequest::End { extents }).await?;
         match self.answer().await? {
             DataAnswer::Acknowledged { point, confirmed } => Ok((point, confirmed)),
@@ -267,12 +267,17 @@ impl Session {
         drop(self.stream.shutdown().await);
     }
 
-    async fn send(&mut self, request: &DataRequest) -> Result<(), Trouble> {
+    async fn send(&mut self, request: &DataRequest) -> Result<(), SessionError> {
         self.write(encode(request)?.into(), 0, None).await
     }
 
     /// Writes one frame, in pieces if a limit applies.
-    async fn write(&mut self, mut frame: Bytes, mut content: u64, mut turn: Option<&mut Turn>) -> Result<(), Trouble> {
+    async fn write(
+        &mut self,
+        mut frame: Bytes,
+        mut content: u64,
+        mut turn: Option<&mut Turn>,
+    ) -> Result<(), SessionError> {
         while !frame.is_empty() {
             if let Some(turn) = turn.as_deref_mut() {
                 unless_answered(&mut self.answers, async {
@@ -290,31 +295,31 @@ impl Session {
     }
 
     /// Writes a piece of a frame after `wait`, which does not count as a stall.
-    async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), Trouble> {
+    async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), SessionError> {
         let Self { stream, answers, working, .. } = self;
         let written = async {
             if !wait.is_zero() {
                 sleep(wait).await;
             }
             match unless_stalled(working, stream.write_chunk(piece)).await {
-                Some(written) => written.map_err(|error| Trouble::Lost(error.to_string())),
-                None => Err(Trouble::Lost("the other side accepts no more data".to_owned())),
+                Some(written) => written.map_err(|error| SessionError::Lost(error.to_string())),
+                None => Err(SessionError::Lost("the other side accepts no more data".to_owned())),
             }
         };
         unless_answered(answers, written).await
     }
 
-    async fn answer(&mut self) -> Result<DataAnswer, Trouble> {
+    async fn answer(&mut self) -> Result<DataAnswer, SessionError> {
         match unless_stalled(&mut self.working, self.answers.recv()).await {
-            Some(Some(answer)) => answer.map_err(Trouble::Lost),
-            Some(None) => Err(Trouble::Lost("the session has ended".to_owned())),
-            None => Err(Trouble::Lost("the other side does not answer".to_owned())),
+            Some(Some(answer)) => answer.map_err(SessionError::Lost),
+            Some(None) => Err(SessionError::Lost("the session has ended".to_owned())),
+            None => Err(SessionError::Lost("the other side does not answer".to_owned())),
         }
     }
 }
 
-fn encode(request: &DataRequest) -> Result<Vec<u8>, Trouble> {
-    frame::encode(request, Alpn::Data.frame_max()).map_err(|error| Trouble::Lost(error.to_string()))
+fn encode(request: &DataRequest) -> Result<Vec<u8>, SessionError> {
+    frame::encode(request, Alpn::Data.frame_max()).map_err(|error| SessionError::Lost(error.to_string()))
 }
 
 /// Does `work`, unless the holder reports no progress for [`STALL`] meanwhile.
@@ -333,25 +338,25 @@ async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<
 /// Does `work` unless the other side answers first. During a change set, an answer is a refusal.
 async fn unless_answered<T>(
     answers: &mut mpsc::Receiver<Result<DataAnswer, String>>,
-    work: impl Future<Output = Result<T, Trouble>>,
-) -> Result<T, Trouble> {
+    work: impl Future<Output = Result<T, SessionError>>,
+) -> Result<T, SessionError> {
     tokio::select! {
         biased;
         early = answers.recv() => Err(match early {
             Some(Ok(answer)) => unexpected(answer),
-            Some(Err(error)) => Trouble::Lost(error),
-            None => Trouble::Lost("the session has ended".to_owned()),
+            Some(Err(error)) => SessionError::Lost(error),
+            None => SessionError::Lost("the session has ended".to_owned()),
         }),
         done = work => done,
     }
 }
 
-fn unexpected(answer: DataAnswer) -> Trouble {
+fn unexpected(answer: DataAnswer) -> SessionError {
     match answer {
-        DataAnswer::Moved(to) => Trouble::Moved(Box::new(to)),
-        DataAnswer::Refused(refusal) => Trouble::Refused(refusal),
+        DataAnswer::Moved(to) => SessionError::Moved(Box::new(to)),
+        DataAnswer::Refused(refusal) => SessionError::Refused(refusal),
         DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working(_) => {
-            Trouble::Lost("the other side sent an answer that was not requested".to_owned())
+            SessionError::Lost("the other side sent an answer that was not requested".to_owned())
         }
     }
 }

@@ -19,7 +19,7 @@ use super::identity::Announcement;
 use super::outdated::Outdated;
 use super::progress::Progress;
 use super::record::Record;
-use super::session::{Session, Trouble};
+use super::session::{Session, SessionError};
 use crate::decide::send::application::History;
 use crate::decide::send::patience::Patience;
 use crate::decide::send::rounds::Rounds;
@@ -71,11 +71,11 @@ impl SenderState {
         there.max(self.record.last().saturating_add(1))
     }
 
-    /// Gives up what a try has held that ended in `trouble`.
-    pub fn failed(&mut self, trouble: &Trouble) {
+    /// Gives up what a try has held that ended in `error`.
+    pub fn failed(&mut self, error: &SessionError) {
         self.session = None;
         self.first_copy = None;
-        if matches!(trouble, Trouble::Here(_)) {
+        if matches!(error, SessionError::Here(_)) {
             self.end_reading();
         }
     }

@@ -17,7 +17,7 @@ use super::backlog::{Backlog, DiskBacklog};
 use super::direct::Pass;
 use super::folder::SenderFolder;
 use super::progress::Progress;
-use super::session::{Session, Trouble};
+use super::session::{Session, SessionError};
 use super::{Sender, SenderState, room};
 use crate::decide::send::rounds::CYCLE_MOST;
 
@@ -39,7 +39,7 @@ impl Sender {
         line: &mut SenderState,
         session: &mut Session,
         mut backlog: Backlog,
-    ) -> Result<Backlog, Trouble> {
+    ) -> Result<Backlog, SessionError> {
         if backlog.unread_bytes() > 0 {
             backlog = self.read_unread(line, backlog).await?;
         }
@@ -79,7 +79,7 @@ impl Sender {
     }
 
     /// Aligns the index of the disk at `place`. The thread that works on it asks through `session`.
-    async fn align(&self, session: &mut Session, mut backlog: Backlog, place: usize) -> Result<Backlog, Trouble> {
+    async fn align(&self, session: &mut Session, mut backlog: Backlog, place: usize) -> Result<Backlog, SessionError> {
         let target = backlog.disks[place].spec.target.clone();
         let (ask, mut asked) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
@@ -90,7 +90,7 @@ impl Sender {
                 drop(answer.send(session.compare(&target, &questions).await?).await);
             }
             tracing::info!(vm = %self.primary.vm.name, disk = %target, "compared");
-            Ok::<_, Trouble>(())
+            Ok::<_, SessionError>(())
         };
         let (aligned, asked) = tokio::join!(aligning, asking);
         asked?;

@@ -20,7 +20,7 @@ use super::capture::{Capture, Captured};
 use super::check::{Cursor, Slice};
 use super::direct::Offered;
 use super::scanning::Job;
-use super::session::Trouble;
+use super::session::SessionError;
 use super::{Sender, SenderState, room};
 use crate::decide::send::patience::has_expired;
 use crate::decide::send::rounds::Closing;
@@ -70,7 +70,7 @@ pub(super) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age
 
 impl Sender {
     /// Gives `backlog` a mark that covers all its disks, and takes in what was written until then.
-    pub(super) async fn renew_mark(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, Trouble> {
+    pub(super) async fn renew_mark(&self, line: &mut SenderState, backlog: Backlog) -> Result<Backlog, SessionError> {
         let hold = line.patience.hold(&self.primary.vm.disks);
         let (standstill, instant) = self.begin(Asked::since(backlog.since), hold, false).await?;
         let job = self.job(instant, backlog, Closing::Never);
@@ -84,7 +84,7 @@ impl Sender {
         mut backlog: Backlog,
         closing: Closing,
         available: u64,
-    ) -> Result<Backlog, Trouble> {
+    ) -> Result<Backlog, SessionError> {
         if planted::is(Bug::BitmapArmedLate) && backlog.is_saved {
             backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.kept_mark()).await?;
         }

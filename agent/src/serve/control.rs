@@ -28,10 +28,10 @@ use crate::node::vm_list;
 use crate::send::seed;
 use crate::serve::broker;
 use crate::site::answers;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::{release, sibling};
 
-impl Parts {
+impl AgentContext {
     /// Answers one request of an authenticated caller.
     pub async fn answer(&self, caller: &Caller, request: ControlRequest) -> ControlAnswer {
         let verb = Verb::of_control(&request);

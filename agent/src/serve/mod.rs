@@ -33,7 +33,7 @@ use crate::keep::receive::Receiver;
 use crate::node::admission;
 use crate::node::heard;
 use crate::node::peers;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How long a peer may take to send the request of a stream that it has opened.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Everything that connections are handed to.
 pub struct Services {
     /// The node, and all that works on it.
-    pub parts: Parts,
+    pub context: AgentContext,
     /// Where gossip goes.
     pub gossip: GossipInbox,
     /// Where replicas land.
@@ -60,7 +60,7 @@ pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
         match endpoint.accept().await {
             Ok(link) => {
                 let services = services.clone();
-                let tasks = services.parts.node.tasks.clone();
+                let tasks = services.context.node.tasks.clone();
                 tasks.spawn(serve(link, services));
             }
             Err(Gone::ShutDown) => return,
@@ -84,7 +84,7 @@ async fn serve(link: Link, services: Arc<Services>) {
         Alpn::Gossip => {
             if let Caller::Member { member } = link.caller().as_ref() {
                 let unfit = |why: Unfit| {
-                    services.parts.node.events.refuse("gossip_refused", member.node.as_str(), why.why());
+                    services.context.node.events.refuse("gossip_refused", member.node.as_str(), why.why());
                 };
                 services.gossip.feed(&link, unfit).await;
             }
@@ -98,7 +98,7 @@ async fn serve(link: Link, services: Arc<Services>) {
 /// immediately, so that a new node works without waiting. A member of this cluster that this node does not know yet may
 /// speak consensus, through which this node learns of it.
 async fn is_known(link: &Link, services: &Services) -> bool {
-    let node = &services.parts.node;
+    let node = &services.context.node;
     let caller = link.caller();
     let Caller::Unlisted { cap, key, fqdn, .. } = caller.as_ref() else { return true };
     if link.alpn() == Alpn::Raft || peers::vouches(node, cap, key).await {
@@ -120,7 +120,7 @@ async fn streams(link: Link, services: Arc<Services>) {
         requests.spawn(async move {
             if let Err(error) = one(&link, &services, send, receive).await {
                 tracing::debug!(alpn = ?link.alpn(), from = %link.remote(), %error, "request dropped");
-                admission::hold_against(&services.parts.node, &link, &error);
+                admission::hold_against(&services.context.node, &link, &error);
             }
             drop(slot);
         });
@@ -131,7 +131,7 @@ async fn streams(link: Link, services: Arc<Services>) {
 
 /// Reads one request and answers it. Who asks is looked up now: the lists may have changed since the connection began.
 async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvStream) -> Result<(), FrameError> {
-    let node = &services.parts.node;
+    let node = &services.context.node;
     let caller = link.caller();
     if let Caller::PeerNode { cap, .. } = caller.as_ref() {
         heard::record(node, cap);
@@ -152,7 +152,7 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
                     matches!(&request, ControlRequest::Job(_, asked) if matches!(**asked, MemberRequest::Files(_)));
                 tokio::select! {
                     biased;
-                    answer = services.parts.answer(&caller, request) => Some(answer),
+                    answer = services.context.answer(&caller, request) => Some(answer),
                     _ = given_up, if only_reads => None,
                 }
             };
@@ -162,7 +162,7 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
             Some(primary) => {
                 let ask = async |request: BrokerRequest| {
                     Some(match admission::admit(node, &caller, Verb::of_broker(&request), None) {
-                        Ok(()) => broker::answer_with(node, Some(&services.parts.replicas), primary, request).await,
+                        Ok(()) => broker::answer_with(node, Some(&services.context.replicas), primary, request).await,
                         Err(refusal) => BrokerAnswer::Refused(refusal),
                     })
                 };

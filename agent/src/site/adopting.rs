@@ -16,14 +16,14 @@ use super::large::in_turns;
 use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
 use crate::node::levels::known_everywhere;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How long the home may take to show that it is there.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Adopts the VMs of one site.
-pub async fn adopt(parts: &Parts, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "`site adopt`", HISTORY_SINCE)?;
     let from = the_home(&state, request.site.as_deref())?;
     let except = resolve_all(node, &request.except).await?;

@@ -15,83 +15,83 @@ use super::{arriving, commit, connecting, fitting, history, moving, removing, sc
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewinding;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 fn unknown_request() -> Refusal {
     Refusal::new(Class::Refused, "older_version", "this host does not know the request").remedy("upgrade it")
 }
 
 /// `None` means done.
-pub async fn to_member(parts: &Parts, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
+pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     Ok(Some(match asked {
-        MemberRequest::Signs(vms) => MemberAnswer::Signs(vms.into_iter().map(|vm| signs::of(parts, vm)).collect()),
+        MemberRequest::Signs(vms) => MemberAnswer::Signs(vms.into_iter().map(|vm| signs::of(context, vm)).collect()),
         MemberRequest::Screenshot { run, vm, offset } => {
-            MemberAnswer::Bytes(screens::part(&parts.node, run, vm, offset).await?)
+            MemberAnswer::Bytes(screens::part(&context.node, run, vm, offset).await?)
         }
         MemberRequest::Frames(drill, frames) => {
-            parts.failover.test_networks.take(drill, &frames);
+            context.failover.test_networks.take(drill, &frames);
             return Ok(None);
         }
-        MemberRequest::History(vm) => MemberAnswer::History(history::here(parts, vm)),
-        MemberRequest::Guest(vm) => MemberAnswer::Guest(signs::of_test(parts, vm).await?),
-        MemberRequest::Files(asked) => MemberAnswer::Files(files(parts, asked).await?),
-        MemberRequest::Choose(vm) => MemberAnswer::Chosen(parts.replicas.choose_newest(vm).await?),
+        MemberRequest::History(vm) => MemberAnswer::History(history::here(context, vm)),
+        MemberRequest::Guest(vm) => MemberAnswer::Guest(signs::of_test(context, vm).await?),
+        MemberRequest::Files(asked) => MemberAnswer::Files(files(context, asked).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.choose_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
-            MemberAnswer::Notes(Form, parts.failover.plan_homecoming(vm, disks).await?)
+            MemberAnswer::Notes(Form, context.failover.plan_homecoming(vm, disks).await?)
         }
-        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(parts.replicas.seen_by(vm, time)?),
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.seen_by(vm, time)?),
         MemberRequest::Former(_, vm) => {
-            let (storage, points) = parts.replicas.former_points(vm).await?;
+            let (storage, points) = context.replicas.former_points(vm).await?;
             MemberAnswer::Former(Form, storage, points)
         }
         MemberRequest::ExportBranch(_, vm, id, folder) => {
-            MemberAnswer::Notes(Form, parts.replicas.export_branch(vm, id, folder.into()).await?)
+            MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
         }
         MemberRequest::BeginFrom(_, vm, id, run) => {
-            parts.replicas.begin_from(vm, id, run).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
+            context.replicas.begin_from(vm, id, run).await.map(|()| MemberAnswer::Notes(Form, Vec::new()))?
         }
-        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, parts.replicas.branches_of(vm).await?),
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
-            MemberAnswer::Freed(Form, removing::here(parts, vm, points).await?)
+            MemberAnswer::Freed(Form, removing::here(context, vm, points).await?)
         }
         MemberRequest::Room(_) => {
-            let replicas = parts.replicas.clone();
+            let replicas = context.replicas.clone();
             MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
         }
-        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, parts.node.exports.figures(vm)),
-        MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, parts.node.exports.stop(vm)),
-        MemberRequest::Steps(_) => MemberAnswer::Steps(Form, steps::list(&parts.node).await),
+        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.figures(vm)),
+        MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.stop(vm)),
+        MemberRequest::Steps(_) => MemberAnswer::Steps(Form, steps::list(&context.node).await),
         MemberRequest::Connection(_, vm, verb) => {
-            MemberAnswer::Connection(Form, connecting::here(parts, vm, verb).await?)
+            MemberAnswer::Connection(Form, connecting::here(context, vm, verb).await?)
         }
         MemberRequest::Rewind(_, vm, asked) => {
-            MemberAnswer::Rewind(Form, Box::pin(rewinding::here(parts, vm, asked)).await?)
+            MemberAnswer::Rewind(Form, Box::pin(rewinding::here(context, vm, asked)).await?)
         }
         MemberRequest::Departure(_, vm, to) => {
-            let (load, needs) = parts.failover.needs_of_departure(vm, to).await?;
+            let (load, needs) = context.failover.needs_of_departure(vm, to).await?;
             MemberAnswer::Departure(Form, load, needs)
         }
         MemberRequest::Arrival(_, load, from) => {
-            MemberAnswer::Arrival(Form, parts.failover.needs_of_arrival(load, from).await?)
+            MemberAnswer::Arrival(Form, context.failover.needs_of_arrival(load, from).await?)
         }
         _ => return Err(unknown_request()),
     }))
 }
 
 async fn files(
-    parts: &Parts,
+    context: &AgentContext,
     FilesRequest { vm, point, path, file_system, folder }: FilesRequest,
 ) -> Result<FoundFiles, Refusal> {
     let folder = folder.map(PathBuf::from);
     if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
         return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "give an absolute path"));
     }
-    let _reading = parts.replicas.read(vm);
-    let replica = parts.replicas.history(vm).await?;
-    let pinned = parts.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
+    let _reading = context.replicas.read(vm);
+    let replica = context.replicas.history(vm).await?;
+    let pinned = context.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
     let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
     let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
-    parts.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
+    context.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
 }
 
 fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
@@ -103,29 +103,29 @@ fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
 }
 
 /// Answers `from`, as its certificate proved it. `None` means done.
-pub async fn to_peer(parts: &Parts, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     peers::outdated(node, from).map_or(Ok(()), Err)?;
     let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
     let site = &state.site;
     let change = match asked {
         SiteRequest::Arrive { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(arriving::arrive(parts, from, *run, check.then(Vec::new)).await?)));
+            return Ok(Some(SiteAnswer::Plan(arriving::arrive(context, from, *run, check.then(Vec::new)).await?)));
         }
         SiteRequest::Rehearse(_, run, disks) => {
-            return Ok(Some(SiteAnswer::Plan(arriving::arrive(parts, from, *run, Some(disks)).await?)));
+            return Ok(Some(SiteAnswer::Plan(arriving::arrive(context, from, *run, Some(disks)).await?)));
         }
         SiteRequest::Failback { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(moving::called_home(parts, from, &run, check).await?)));
+            return Ok(Some(SiteAnswer::Plan(moving::called_home(context, from, &run, check).await?)));
         }
         SiteRequest::Needs(_, loads) => {
-            return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(parts, from, loads).await?)));
+            return Ok(Some(SiteAnswer::Needs(Form, fitting::needs_here(context, from, loads).await?)));
         }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(half(token).map(|(_, run)| run.clone().bounded()))));
         }
         SiteRequest::Rewind(_, vm, asked) => {
-            return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(parts, from, vm, asked).await?)));
+            return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(context, from, vm, asked).await?)));
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),

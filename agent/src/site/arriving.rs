@@ -18,7 +18,7 @@ use crate::decide::failover::hosts::host_of_images;
 use crate::failover::running::rehearsal;
 use crate::node::answers::fits;
 use crate::node::{sight, sightings};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
 
@@ -54,17 +54,17 @@ pub(super) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
 /// Plans the half of the site that the VMs of `from` come to. A `check` has the disks of those that are not sent now.
 /// Without one it begins, unless something blocks it.
 pub(super) async fn arrive(
-    parts: &Parts,
+    context: &AgentContext,
     from: &Fqdn,
     theirs: SiteRun,
     check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
 ) -> Result<RunPlan, Refusal> {
     let theirs_by_vm: BTreeMap<VmId, &RunVm> = theirs.taking_part().map(|row| (row.vm, row)).collect();
-    if theirs_by_vm.keys().any(|vm| parts.node.state().vm(*vm).peer().is_none()) {
+    if theirs_by_vm.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
         // Its replica may have been placed a moment ago; the probe brings this node's state up to date.
-        parts.node.proposer.commit(Command::Probe).await?;
+        context.node.proposer.commit(Command::Probe).await?;
     }
-    let state = parts.node.state();
+    let state = context.node.state();
     let coming: Vec<VmRecord<'_>> =
         related(&state, from).into_iter().filter(|vm| theirs_by_vm.contains_key(&vm.id)).collect();
     if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
@@ -88,7 +88,7 @@ pub(super) async fn arrive(
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    starting::give_nodes(parts, &state, &mut plan, theirs.options.force);
+    starting::give_nodes(context, &state, &mut plan, theirs.options.force);
     for row in &mut plan.run.vms {
         plan.blockers.extend(
             row.progress.fault.clone().map(|why| Refusal { message: format!("{}: {}", row.name, why.message), ..why }),
@@ -106,27 +106,27 @@ pub(super) async fn arrive(
         plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
     }
     if let Some(disks) = check.map(BTreeMap::from_iter) {
-        plan.warnings.extend(starting::short_room(parts).await);
-        plan.warnings.extend(sightings::silence(&parts.node).await);
-        plan.notes = in_turns(coming.iter().map(|vm| notes(parts, &state, from, vm, disks.get(&vm.id))).collect())
+        plan.warnings.extend(starting::short_room(context).await);
+        plan.warnings.extend(sightings::silence(&context.node).await);
+        plan.notes = in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect())
             .await
             .concat();
     } else if plan.blockers.is_empty() {
-        large::begin(&parts.node, plan.run.clone()).await?;
+        large::begin(&context.node, plan.run.clone()).await?;
     }
     Ok(within_a_frame(plan))
 }
 
 /// The node that has the old copy of a VM that comes here, or else its replica.
-pub(super) fn host_for(parts: &Parts, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
-    let live = sight::offers(&parts.node).into_keys().collect();
+pub(super) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
+    let live = sight::offers(&context.node).into_keys().collect();
     let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
     vm.primary.and_then(|primary| primary.sender).or(of_replica)
 }
 
 /// What happens to the old copy of a VM that comes here, and what changes in its definition.
 pub(super) async fn notes(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     from: &Fqdn,
     vm: &VmRecord<'_>,
@@ -134,14 +134,15 @@ pub(super) async fn notes(
 ) -> Vec<(VmId, String)> {
     let mut notes = Vec::new();
     if vm.primary.is_some()
-        && release::runs(parts, from, vm.id).await == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
+        && release::runs(context, from, vm.id).await
+            == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
     {
         notes.push("its old copy runs, and will be stopped".to_owned());
     }
-    let node = host_for(parts, state, vm);
+    let node = host_for(context, state, vm);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
         let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
-        match ask_node(parts, node, asked, DEADLINE / 2).await {
+        match ask_node(context, node, asked, DEADLINE / 2).await {
             Ok(MemberAnswer::Notes(_, said)) => notes.extend(said),
             _ => notes
                 .push(format!("{} has not answered whether the VM can return to its own images", name(state, node))),
@@ -151,7 +152,7 @@ pub(super) async fn notes(
         notes.push("no host has its old copy any more, so it gets a first copy, and new images".to_owned());
     }
     if let Some(replica) = vm.replica {
-        notes.extend(rehearsal::here(&parts.node, replica).await);
+        notes.extend(rehearsal::here(&context.node, replica).await);
     }
     notes.into_iter().map(|note| (vm.id, note)).collect()
 }

@@ -23,7 +23,7 @@ use crate::decide::site::run_view::{self, exact, noun};
 use crate::node::levels::known_everywhere;
 use crate::node::workers::Wake;
 use crate::node::{Node, question};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// How long the other site, or this node's state, may take to show a change.
@@ -148,11 +148,11 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
 
 /// Plans a run and begins it. If the same one is under way, that is the answer.
 pub async fn begin(
-    parts: &Parts,
+    context: &AgentContext,
     RunStart { request, overcommit, to, with }: RunStart,
     by: String,
 ) -> Result<RunStatus, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+    let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "a site run", RUNS_SINCE)?;
     let homeward = Homeward { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_called: false };
     let (goal, peer) = aim(&state, &request, &homeward)?;
@@ -168,7 +168,7 @@ pub async fn begin(
         if homeward.with.iter().any(|vm| under_way.1.row(*vm).is_none()) {
             state.refuse_run(&peer, goal)?;
         }
-        return status(parts, RunSelector(Some(under_way.0)));
+        return status(context, RunSelector(Some(under_way.0)));
     }
     state.refuse_run(&peer, goal)?;
     let token = PromotionId(node.outside.random.u128());
@@ -194,39 +194,39 @@ pub async fn begin(
         findings,
     };
     let plan = if is_home {
-        Box::pin(at_home(parts, run, &selection, check)).await?
+        Box::pin(at_home(context, run, &selection, check)).await?
     } else if goal.has_two_halves() {
-        Box::pin(moving::leave(parts, run, (&selection, &homeward), check)).await?
+        Box::pin(moving::leave(context, run, (&selection, &homeward), check)).await?
     } else {
-        let mut plan = starting::plan(parts, run, &selection, overcommit).await;
-        plan.blockers.extend(started_too_late(parts, &state, &plan.run).await);
+        let mut plan = starting::plan(context, run, &selection, overcommit).await;
+        plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
         if check && goal == Goal::Failover {
-            plan.notes.extend(starting::adaptations(parts, &state, &plan.run).await);
+            plan.notes.extend(starting::adaptations(context, &state, &plan.run).await);
         }
         plan
     };
     if check {
-        return Ok(RunStatus { confirm_with: named, ..planned(parts, &state, plan) });
+        return Ok(RunStatus { confirm_with: named, ..planned(context, &state, plan) });
     }
-    commit_plan(parts, plan).await
+    commit_plan(context, plan).await
 }
 
 /// A failback that is typed at the VMs' home. Those that run here again come first.
-async fn at_home(parts: &Parts, run: SiteRun, selection: &Selection, check: bool) -> Result<RunPlan, Refusal> {
-    if let Some(plan) = homeward::protect_again(parts, &run, selection).await {
+async fn at_home(context: &AgentContext, run: SiteRun, selection: &Selection, check: bool) -> Result<RunPlan, Refusal> {
+    if let Some(plan) = homeward::protect_again(context, &run, selection).await {
         if !check && plan.blockers.is_empty() {
-            large::begin(&parts.node, plan.run.clone()).await?;
+            large::begin(&context.node, plan.run.clone()).await?;
         }
         return Ok(plan);
     }
-    let asked = moving::from_home(&parts.node.state(), &run, selection, check);
-    let theirs = moving::ask_for_plan(parts, &run.peer, asked).await?;
+    let asked = moving::from_home(&context.node.state(), &run, selection, check);
+    let theirs = moving::ask_for_plan(context, &run.peer, asked).await?;
     Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
 }
 
-pub(super) async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatus, Refusal> {
+pub(super) async fn commit_plan(context: &AgentContext, plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.into_iter().next().map_or(Ok(()), Err)?;
-    let node = &parts.node;
+    let node = &context.node;
     let SiteRun { goal, peer, token, .. } = plan.run.clone();
     if !goal.has_two_halves() {
         large::begin(node, plan.run).await?;
@@ -238,16 +238,16 @@ pub(super) async fn commit_plan(parts: &Parts, plan: RunPlan) -> Result<RunStatu
     let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run)?;
     node.events
         .record(Happening::info("run_begun", format!("a {} with {peer} has begun", noun(goal))).with("run", &number));
-    status(parts, RunSelector(Some(number)))
+    status(context, RunSelector(Some(number)))
 }
 
 /// Why `--before` cannot hold: a VM is failed over already, from a later point.
-async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option<Refusal> {
+async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
     let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
     for vm in staying.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let wanted = starting::point_of(parts, state, replica, Some(before), None).await.unwrap_or_default();
+        let wanted = starting::point_of(context, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message =
@@ -266,17 +266,17 @@ async fn started_too_late(parts: &Parts, state: &State, run: &SiteRun) -> Option
 }
 
 pub(super) fn planned(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     RunPlan { run, notes, mut warnings, blockers }: RunPlan,
 ) -> RunStatus {
-    let mut status = run_view::status(state, None, &run, parts.watch.silent_since(&run.peer));
+    let mut status = run_view::status(state, None, &run, context.watch.silent_since(&run.peer));
     for vm in &mut status.vms {
         vm.notes.extend(notes.iter().filter(|(of, _)| *of == vm.uuid).map(|(_, note)| note.clone()));
     }
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
-            overview::memory(parts, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
+            overview::memory(context, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
         let drill = site::last_drill(state, &run.peer)
             .and_then(|(id, drill)| run_view::status(state, Some(id), drill, None).recovery_seconds);
         status.summary.extend(drill.map(|took| format!(" The last drill took {}.", exact(took))));
@@ -306,15 +306,15 @@ pub fn find(
 }
 
 /// How far a run is.
-pub fn status(parts: &Parts, run: RunSelector) -> Result<RunStatus, Refusal> {
-    let state = parts.node.state();
+pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
+    let state = context.node.state();
     let (number, run) = find(&state, run, |_| true)?;
-    Ok(run_view::status(&state, Some(number), run, parts.watch.silent_since(&run.peer)))
+    Ok(run_view::status(&state, Some(number), run, context.watch.silent_since(&run.peer)))
 }
 
 /// Takes a run back: the one that is under way, or else a failover that is not final.
-pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     let (number, run) = repeating::to_cancel(&state, selector.0)?;
     state.refuse_released(run)?;
     let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
@@ -324,7 +324,7 @@ pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) ->
         let warning = (discards && !names.is_empty())
             .then(|| format!("These VMs stop here: {names}. What they wrote stays as a branch for a week."));
         let (warnings, confirm_with) = (warning.into_iter().collect(), discards.then(|| run.peer.clone()));
-        return Ok(RunStatus { warnings, confirm_with, ..status(parts, selector)? });
+        return Ok(RunStatus { warnings, confirm_with, ..status(context, selector)? });
     }
     if discards {
         confirm(&state, &run.peer, request.name.as_deref(), request.yes)?;
@@ -335,24 +335,24 @@ pub async fn cancel(parts: &Parts, selector: RunSelector, request: RunCancel) ->
         asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }
     commit(node, SiteChange::Cancel(number, None)).await?;
-    status(parts, selector)
+    status(context, selector)
 }
 
 /// Has the owner begin drills by the setting `drill`.
-pub(super) fn start_schedule(parts: &Parts) {
-    let wake = Wake::after(minutes(&parts.node, 1) / 6)
+pub(super) fn start_schedule(context: &AgentContext) {
+    let wake = Wake::after(minutes(&context.node, 1) / 6)
         .while_owner()
         .only_if(|state| state.resolved_settings().drill.is_some());
-    parts.node.start_worker("drills", wake, parts, |parts, ()| Box::pin(drill_on_schedule(parts)));
+    context.node.start_worker("drills", wake, context, |context, ()| Box::pin(drill_on_schedule(context)));
 }
 
-async fn drill_on_schedule(parts: &Parts) {
-    let node = &parts.node;
+async fn drill_on_schedule(context: &AgentContext) {
+    let node = &context.node;
     let state = node.state();
     let mut was_refused = false;
     for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
         let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
-        if let Err(refusal) = Box::pin(begin(parts, request.into(), "the schedule".to_owned())).await {
+        if let Err(refusal) = Box::pin(begin(context, request.into(), "the schedule".to_owned())).await {
             node.events.record(Happening::warning(
                 "drill_not_begun",
                 format!("the drill of {peer} does not begin: {refusal}"),

@@ -16,7 +16,7 @@ use super::ask_node;
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// How long that node may take: it tries a silent port for ten seconds.
@@ -37,8 +37,12 @@ fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> 
 }
 
 /// A request of the local API.
-pub async fn ask(parts: &Parts, vm: &VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
-    known_everywhere(&parts.node, "`site connect`", HISTORY_SINCE)?;
+pub async fn ask(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: ConnectionRequest,
+) -> Result<ConnectionStatus, Refusal> {
+    known_everywhere(&context.node, "`site connect`", HISTORY_SINCE)?;
     let verb = match request {
         ConnectionRequest::Try { port } => ConnectionVerb::Try(port),
         ConnectionRequest::Open { port } => ConnectionVerb::Open(port),
@@ -50,9 +54,9 @@ pub async fn ask(parts: &Parts, vm: &VmSelector, request: ConnectionRequest) -> 
         ConnectionRequest::Receive { connection, offset } => ConnectionVerb::Receive(connection, offset),
         ConnectionRequest::Close { connection } => ConnectionVerb::Close(connection),
     };
-    let uuid = resolve(&parts.node, vm).await?;
-    let (_, member) = copy_of(&parts.node.state(), uuid)?;
-    let answer = ask_node(parts, member, MemberRequest::Connection(Form, uuid, verb), DEADLINE).await?;
+    let uuid = resolve(&context.node, vm).await?;
+    let (_, member) = copy_of(&context.node.state(), uuid)?;
+    let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), DEADLINE).await?;
     let MemberAnswer::Connection(_, ConnectionNews { connection, sent, received, has_ended }) = answer else {
         return Err(mismatched("its host"));
     };
@@ -60,7 +64,7 @@ pub async fn ask(parts: &Parts, vm: &VmSelector, request: ConnectionRequest) -> 
 }
 
 /// At the node of the copy.
-pub(super) async fn here(parts: &Parts, vm: VmId, verb: ConnectionVerb) -> Result<ConnectionNews, Refusal> {
-    let (drill, _) = copy_of(&parts.node.state(), vm)?;
-    parts.failover.test_networks.connection(drill, vm, verb, parts.node.outside.random.u128() as u64).await
+pub(super) async fn here(context: &AgentContext, vm: VmId, verb: ConnectionVerb) -> Result<ConnectionNews, Refusal> {
+    let (drill, _) = copy_of(&context.node.state(), vm)?;
+    context.failover.test_networks.connection(drill, vm, verb, context.node.outside.random.u128() as u64).await
 }

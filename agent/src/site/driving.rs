@@ -32,7 +32,7 @@ use crate::decide::site::steps::among;
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::{question, sight};
 use crate::vms::actions::{failover, proofs, resolving};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
 /// How often the nodes and the other site are asked.
@@ -52,24 +52,24 @@ const VMS_A_REQUEST: usize = 32;
 const STEPS_AT_A_TIME: usize = 4;
 
 /// Drives every run while this node is the owner.
-pub(super) async fn drive_all(parts: &Parts) {
+pub(super) async fn drive_all(context: &AgentContext) {
     let (mut driven, mut drives) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
         let undriven = async {
-            let mut states = parts.node.consensus.watch_state();
+            let mut states = context.node.consensus.watch_state();
             let is_undriven = |(number, _): (u64, &SiteRun)| !driven.contains(&number);
             if states.wait_for(|state| state.site.active().any(is_undriven)).await.is_err() {
                 // The log has stopped, as after a failed sync. Each further wait would end at once.
                 std::future::pending::<()>().await;
             }
-            parts.node.owning().await;
+            context.node.owning().await;
         };
         tokio::select! {
             Some(number) = drives.next() => drop(driven.remove(&number)),
             () = undriven => {
-                for (number, _) in parts.node.state().site.active().filter(|(number, _)| driven.insert(*number)) {
+                for (number, _) in context.node.state().site.active().filter(|(number, _)| driven.insert(*number)) {
                     drives.push(Box::pin(async move {
-                        Driver::new(parts, number).drive().await;
+                        Driver::new(context, number).drive().await;
                         number
                     }));
                 }
@@ -79,7 +79,7 @@ pub(super) async fn drive_all(parts: &Parts) {
 }
 
 struct Driver<'a> {
-    parts: &'a Parts,
+    context: &'a AgentContext,
     number: u64,
     other: Mutex<Other>,
     /// For the orders about single VMs.
@@ -89,9 +89,9 @@ struct Driver<'a> {
 }
 
 impl<'p> Driver<'p> {
-    fn new(parts: &'p Parts, number: u64) -> Self {
+    fn new(context: &'p AgentContext, number: u64) -> Self {
         let [turns, step_turns] = [AT_A_TIME, STEPS_AT_A_TIME].map(Semaphore::new);
-        Self { parts, number, other: Mutex::new(Other::Silent(0)), turns, step_turns }
+        Self { context, number, other: Mutex::new(Other::Silent(0)), turns, step_turns }
     }
 
     fn run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
@@ -99,11 +99,11 @@ impl<'p> Driver<'p> {
             .site
             .runs
             .get(&self.number)
-            .filter(|run| run.ended_at.is_none() && self.parts.node.owner.acting().is_some())
+            .filter(|run| run.ended_at.is_none() && self.context.node.owner.acting().is_some())
     }
 
     fn interval(&self, run: &SiteRun) -> Duration {
-        let is_near = |at: u64| at.abs_diff(self.parts.node.outside.clock.wall().0) < 30_000;
+        let is_near = |at: u64| at.abs_diff(self.context.node.outside.clock.wall().0) < 30_000;
         let is_busy = run.vms.iter().any(|row| is_near(row.progress.since.0));
         let is_due = is_busy || run.options.start_at.is_some_and(|start| is_near(start.0));
         scaled(if is_due { CHECK_INTERVAL } else { IDLE_INTERVAL }, INTERVAL_A_VM, run.vms.len())
@@ -115,7 +115,7 @@ impl<'p> Driver<'p> {
             () = self.give_orders() => {}
         }
         // A run that is cancelled ends at once, and its steps learn that afterwards.
-        let node = &self.parts.node;
+        let node = &self.context.node;
         let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
         if has_ended && node.state().site.awaits_steps(self.number) && node.owner.acting().is_some() {
             drop(Box::pin(steps::run(node, self.number, Moment::End)).await);
@@ -124,7 +124,7 @@ impl<'p> Driver<'p> {
 
     /// Also while this node does not act as the owner: the lease may be back before the orders notice its lapse.
     async fn follow_other(&self) {
-        let (node, mut heard) = (&self.parts.node, Instant::now());
+        let (node, mut heard) = (&self.context.node, Instant::now());
         while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
             let answer = ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), DEADLINE).await;
             *self.other.lock() = match answer {
@@ -143,12 +143,12 @@ impl<'p> Driver<'p> {
     async fn give_orders(&self) {
         let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
-        let node = &self.parts.node;
+        let node = &self.context.node;
         let has_steps = node.state().level >= HISTORY_SINCE && !steps::list(node).await.is_empty();
         loop {
             let mut look = Box::pin(async move {
                 sleep(pause).await;
-                let state = self.parts.node.state();
+                let state = self.context.node.state();
                 let run = self.run(&state)?;
                 let signs = self.signs(&state, run).await;
                 let orders = self.decide(&state, run, &signs, |situation| situation.orders());
@@ -176,7 +176,7 @@ impl<'p> Driver<'p> {
     }
 
     fn announce_end(&self) {
-        let (node, state) = (&self.parts.node, self.parts.node.state());
+        let (node, state) = (&self.context.node, self.context.node.state());
         if let Some(run) = state.site.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
             let status = run_view::status(&state, Some(self.number), run, None);
             let happening = if status.state == RunState::Failed { Happening::warning } else { Happening::info };
@@ -191,14 +191,14 @@ impl<'p> Driver<'p> {
         signs: &BTreeMap<VmId, Signs>,
         ask: impl FnOnce(&Situation<'_>) -> T,
     ) -> T {
-        let (node, other) = (&self.parts.node, self.other.lock().clone());
+        let (node, other) = (&self.context.node, self.other.lock().clone());
         let live = sight::offers(node).into_keys().collect();
         let (now, minute_ms) = (node.outside.clock.wall(), node.config.testing.minute_ms());
         ask(&Situation { state, run, signs, other: &other, live: &live, now, minute_ms })
     }
 
     async fn signs(&self, state: &State, run: &SiteRun) -> BTreeMap<VmId, Signs> {
-        let (mut by_node, live) = (BTreeMap::<MemberId, Vec<VmId>>::new(), sight::live(&self.parts.node));
+        let (mut by_node, live) = (BTreeMap::<MemberId, Vec<VmId>>::new(), sight::live(&self.context.node));
         for row in run.vms.iter().filter(|row| !row.progress.step.is_over()) {
             let node = node_of(state, run, row).filter(|member| live.get(member) == Some(&true));
             node.into_iter().for_each(|member| by_node.entry(member).or_default().push(row.vm));
@@ -207,7 +207,7 @@ impl<'p> Driver<'p> {
         for (member, vms) in by_node {
             for vms in vms.chunks(VMS_A_REQUEST).map(<[VmId]>::to_vec) {
                 asks.push(async move {
-                    match ask_node(self.parts, member, MemberRequest::Signs(vms.clone()), DEADLINE).await {
+                    match ask_node(self.context, member, MemberRequest::Signs(vms.clone()), DEADLINE).await {
                         Ok(MemberAnswer::Signs(signs)) => vms.into_iter().zip(signs).collect(),
                         _ => Vec::new(),
                     }
@@ -215,13 +215,13 @@ impl<'p> Driver<'p> {
             }
         }
         let mut signs = join_all(asks).await.into_iter().flatten().collect();
-        confirm_off(&self.parts.node, run, &mut signs).await;
+        confirm_off(&self.context.node, run, &mut signs).await;
         signs
     }
 
     /// Returns the VM that the order was about.
     async fn obey(&self, order: Order) -> Option<VmId> {
-        let (vm, state) = (order.vm(), self.parts.node.state());
+        let (vm, state) = (order.vm(), self.context.node.state());
         let Some(run) = self.run(&state) else { return vm };
         let row = vm.and_then(|vm| run.row(vm));
         let turns = if matches!(order, Order::Steps(_)) { &self.step_turns } else { &self.turns };
@@ -242,7 +242,7 @@ impl<'p> Driver<'p> {
     }
 
     async fn carry_out(&self, state: &State, run: &SiteRun, row: Option<&RunVm>, order: Order) -> Result<(), Refusal> {
-        let (node, number) = (&self.parts.node, self.number);
+        let (node, number) = (&self.context.node, self.number);
         let (row, (progress, step)) = match (order, row) {
             (Order::Steps(moment), _) => return Box::pin(steps::run(node, number, moment)).await,
             (Order::Release, _) => return commit(node, SiteChange::Release(number)).await,
@@ -258,17 +258,17 @@ impl<'p> Driver<'p> {
             (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,
             (Order::Verify(_), Some(row)) => (row, (self.verify(state, row).await?, None)),
             (Order::Reroute(vm), Some(_)) => {
-                return Box::pin(rerouting::reroute(self.parts, vm, &run.peer, true)).await;
+                return Box::pin(rerouting::reroute(self.context, vm, &run.peer, true)).await;
             }
             (Order::Reverse(vm), Some(row)) => {
                 let promotion = state.vm(vm).promotion;
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
                     // A home that was founded again has no old copy.
-                    let given_up = resolving::ask_to_give_up(self.parts, state, vm).await;
+                    let given_up = resolving::ask_to_give_up(self.context, state, vm).await;
                     given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
                     // Nor has a site that has ended the replication while the VM ran at home again.
-                    if run.arrives && !rerouting::prospect(self.parts, state, vm, &run.peer).await?.has_old_copy {
-                        Box::pin(rerouting::place(self.parts, state, vm, &run.peer)).await?;
+                    if run.arrives && !rerouting::prospect(self.context, state, vm, &run.peer).await?.has_old_copy {
+                        Box::pin(rerouting::place(self.context, state, vm, &run.peer)).await?;
                     }
                 }
                 (row, (row.progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id })))
@@ -279,12 +279,12 @@ impl<'p> Driver<'p> {
     }
 
     async fn start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
-        let (node, vm, is_drill) = (&self.parts.node, row.vm, run.goal == Goal::Drill);
+        let (node, vm, is_drill) = (&self.context.node, row.vm, run.goal == Goal::Drill);
         let replica =
-            starting::source(self.parts, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
+            starting::source(self.context, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let chosen = failover::held_point(self.parts, vm, action, run.options.force).await;
-        let point = starting::point_of(self.parts, state, &replica, run.options.before, chosen).await?;
+        let chosen = failover::held_point(self.context, vm, action, run.options.force).await;
+        let point = starting::point_of(self.context, state, &replica, run.options.before, chosen).await?;
         // One that has arrived between the plan and its commit loses less. An older one is never taken.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
         let point =
@@ -292,7 +292,7 @@ impl<'p> Driver<'p> {
         let skip_verify = is_drill || run.options.skip_verify;
         let force = may_go_back(state, run, vm);
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
-        let (step, instead) = failover::step_of_run(self.parts, vm, &request).await?;
+        let (step, instead) = failover::step_of_run(self.context, vm, &request).await?;
         let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
         let (taken_at, starting) =
             (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
@@ -307,9 +307,9 @@ impl<'p> Driver<'p> {
 
     /// Starts the VM of a restore again from the point of its plan.
     async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
-        let node = &self.parts.node;
+        let node = &self.context.node;
         let planned = row.progress.point.ok_or_else(|| starting::no_point(None))?;
-        let rewind = failover::history::rewind(self.parts, row.vm, planned.sequence, true).await?;
+        let rewind = failover::history::rewind(self.context, row.vm, planned.sequence, true).await?;
         if rewind.point != planned {
             return Err(crate::decide::site::way_back::other_content(planned.sequence));
         }
@@ -324,8 +324,8 @@ impl<'p> Driver<'p> {
     async fn verify(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
         let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover(row.vm))?;
         let (begun, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
-        let figures = proofs::prove(self.parts, row.vm, test.node, test.point.sequence, wait).await?;
-        let (now, mut progress) = (self.parts.node.outside.clock.wall(), row.progress.clone());
+        let figures = proofs::prove(self.context, row.vm, test.node, test.point.sequence, wait).await?;
+        let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
         progress.verified = figures.verified_at.map(|_| (now, begun.elapsed().as_millis() as u64));
         if let Some(damage) = figures.damage {
             let damaged = Refusal::new(Class::Failed, "damaged", format!("its point is damaged: {damage}"));

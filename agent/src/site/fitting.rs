@@ -17,22 +17,22 @@ use crate::decide::keep::placement::NodeState;
 use crate::decide::site::fit;
 use crate::node::answers::{fits, mismatched};
 use crate::node::{question, sight};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 
 /// The first level at which a node can be asked.
 const SINCE: Level = Level(7);
 
 /// Adds to the `plan` of the site that the VMs leave what does not fit, and what could not be checked.
-pub(super) async fn check(parts: &Parts, state: &State, plan: &mut RunPlan) {
+pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let peer = plan.run.peer.clone();
-    let local = census(&parts.node).await.local;
+    let local = census(&context.node).await.local;
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
         // A VM that has just failed over may be in no report yet.
         let host = state.vm(vm).promotion.map(|promotion| promotion.holder).or(host);
-        let host = host.filter(|host| *host == parts.node.me || state.level >= SINCE)?;
-        ask_node(parts, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
+        let host = host.filter(|host| *host == context.node.me || state.level >= SINCE)?;
+        ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
     };
     let mut loads = Vec::new();
     let mut needs = Vec::new();
@@ -47,7 +47,7 @@ pub(super) async fn check(parts: &Parts, state: &State, plan: &mut RunPlan) {
         plan.warnings.push(format!("the room for {unknown} of the VMs is not checked: {why}"));
     }
     let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
-    match needs_at(parts, state, &peer, loads).await {
+    match needs_at(context, state, &peer, loads).await {
         Ok(needs) => shortages.extend(fit::shortages(&peer, needs)),
         Err(why) => plan.warnings.push(format!("the room at {peer} is not checked: {why}")),
     }
@@ -57,7 +57,12 @@ pub(super) async fn check(parts: &Parts, state: &State, plan: &mut RunPlan) {
     }
 }
 
-async fn needs_at(parts: &Parts, state: &State, peer: &Fqdn, mut loads: Vec<VmLoad>) -> Result<Vec<RoomNeed>, String> {
+async fn needs_at(
+    context: &AgentContext,
+    state: &State,
+    peer: &Fqdn,
+    mut loads: Vec<VmLoad>,
+) -> Result<Vec<RoomNeed>, String> {
     if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < SINCE) {
         return Err("it runs an older version".to_owned());
     }
@@ -65,7 +70,7 @@ async fn needs_at(parts: &Parts, state: &State, peer: &Fqdn, mut loads: Vec<VmLo
     while !loads.is_empty() {
         let count = fits(&loads).max(1);
         let asked = question::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
-        match ask_peer(&parts.node, peer, &asked, DEADLINE / 2).await.map_err(|why| why.message)? {
+        match ask_peer(&context.node, peer, &asked, DEADLINE / 2).await.map_err(|why| why.message)? {
             SiteAnswer::Needs(_, some) => needs.extend(some),
             _ => return Err(mismatched(peer.as_str()).message),
         }
@@ -74,10 +79,14 @@ async fn needs_at(parts: &Parts, state: &State, peer: &Fqdn, mut loads: Vec<VmLo
 }
 
 /// The room that this site needs for the VMs that would come from the site `from`.
-pub(super) async fn needs_here(parts: &Parts, from: &Fqdn, loads: Vec<VmLoad>) -> Result<Vec<RoomNeed>, Refusal> {
-    let state = parts.node.state();
+pub(super) async fn needs_here(
+    context: &AgentContext,
+    from: &Fqdn,
+    loads: Vec<VmLoad>,
+) -> Result<Vec<RoomNeed>, Refusal> {
+    let state = context.node.state();
     let storage = state.permit(from)?.storage;
-    let candidates = sight::candidates(&parts.node, VmId(uuid::Uuid::nil()));
+    let candidates = sight::candidates(&context.node, VmId(uuid::Uuid::nil()));
     let usable = candidates.iter().filter(|one| one.state == NodeState::Up && !one.drained);
     let mut free: BTreeMap<MemberId, u64> = usable
         .filter_map(|one| Some((one.member, one.rooms.iter().find(|room| room.name == storage)?.free_bytes)))
@@ -90,13 +99,13 @@ pub(super) async fn needs_here(parts: &Parts, from: &Fqdn, loads: Vec<VmLoad>) -
             continue;
         }
         // One that has no host yet will be placed where there is room.
-        let host = host_for(parts, &state, &vm).or_else(|| {
+        let host = host_for(context, &state, &vm).or_else(|| {
             let (host, bytes) = free.iter_mut().max_by_key(|(_, bytes)| **bytes)?;
             *bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(*bytes, u64::saturating_sub);
             Some(*host)
         });
         let request = MemberRequest::Arrival(Form, load, from.clone());
-        asked.extend(host.map(|host| ask_node(parts, host, request, DEADLINE / 4)));
+        asked.extend(host.map(|host| ask_node(context, host, request, DEADLINE / 4)));
     }
     let mut needs = Vec::new();
     for answer in in_turns(asked).await {

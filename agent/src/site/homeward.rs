@@ -11,7 +11,7 @@ use super::large::in_turns;
 use super::starting::Selection;
 use super::{arriving, moving, protecting};
 use crate::decide::site::{home_again, named};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// What an operator has asked of a failback beside its selection.
 #[derive(Clone, Debug, Default)]
@@ -86,11 +86,11 @@ fn not_paired(home: &Fqdn) -> Refusal {
 }
 
 /// The offer to take along the VMs that would stay behind without a replica.
-pub(super) async fn offer(parts: &Parts, run: &SiteRun) -> Option<String> {
-    let staying = protecting::unprotected(&parts.node).await.into_iter();
+pub(super) async fn offer(context: &AgentContext, run: &SiteRun) -> Option<String> {
+    let staying = protecting::unprotected(&context.node).await.into_iter();
     let names: Vec<String> =
         staying.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
-    let here = parts.node.state().cap()?.clone();
+    let here = context.node.state().cap()?.clone();
     (!names.is_empty()).then(|| {
         format!(
             "These VMs stay at {here} without a replica: {}. To take one along, run `landfall site failback --with \
@@ -101,8 +101,8 @@ pub(super) async fn offer(parts: &Parts, run: &SiteRun) -> Option<String> {
 }
 
 /// The plan for VMs that run at home again since their other site failed. `None` if there is no such VM.
-pub(super) async fn protect_again(parts: &Parts, run: &SiteRun, selection: &Selection) -> Option<RunPlan> {
-    let state = parts.node.state();
+pub(super) async fn protect_again(context: &AgentContext, run: &SiteRun, selection: &Selection) -> Option<RunPlan> {
+    let state = context.node.state();
     let row = |vm: VmId| {
         let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
         let node = state.members.get(&promotion.holder).map(|member| member.node.clone());
@@ -115,10 +115,10 @@ pub(super) async fn protect_again(parts: &Parts, run: &SiteRun, selection: &Sele
     let mut run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
     run.taking_part().next()?;
     run.vms.sort_by_key(|row| row.boot.order);
-    let asked = run.taking_part().map(|row| moving::blockers(parts, &state, row, &run.peer));
+    let asked = run.taking_part().map(|row| moving::blockers(context, &state, row, &run.peer));
     let blockers = in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
     let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
-    let asked = moving_in.iter().map(|vm| arriving::notes(parts, &state, &run.peer, vm, None));
+    let asked = moving_in.iter().map(|vm| arriving::notes(context, &state, &run.peer, vm, None));
     let notes = in_turns(asked.collect()).await.concat();
     let warning =
         "The VMs restart here to switch from the replica's files to their original images. Then they are protected."

@@ -12,7 +12,7 @@ use crate::decide::keep::kept::Keeping;
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::fits;
 use crate::node::workers::Wake;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How often the newest points are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,16 +21,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Commits when the points of this node's replicas have arrived.
-pub(super) fn start_dating(parts: &Parts) {
-    parts.node.start_worker("point-dates", Wake::every(DATE_INTERVAL), parts, |parts, ()| Box::pin(date(parts)));
+pub(super) fn start_dating(context: &AgentContext) {
+    context
+        .node
+        .start_worker("point-dates", Wake::every(DATE_INTERVAL), context, |context, ()| Box::pin(date(context)));
 }
 
-async fn date(parts: &Parts) -> Result<(), Refusal> {
-    let node = &parts.node;
+async fn date(context: &AgentContext) -> Result<(), Refusal> {
+    let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
     let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
     let due = |replica: &Replica| {
-        let seen = parts.replicas.sightings.of(replica.vm.id);
+        let seen = context.replicas.sightings.of(replica.vm.id);
         dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
     let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
@@ -43,12 +45,14 @@ async fn date(parts: &Parts) -> Result<(), Refusal> {
 }
 
 /// Commits which points are kept.
-pub(super) fn start_keeping(parts: &Parts) {
-    parts.node.start_worker("kept-points", Wake::every(CHECK_INTERVAL), parts, |parts, ()| Box::pin(keep(parts)));
+pub(super) fn start_keeping(context: &AgentContext) {
+    context
+        .node
+        .start_worker("kept-points", Wake::every(CHECK_INTERVAL), context, |context, ()| Box::pin(keep(context)));
 }
 
-async fn keep(parts: &Parts) {
-    let node = &parts.node;
+async fn keep(context: &AgentContext) {
+    let node = &context.node;
     let state = node.state();
     let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
     for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
@@ -56,13 +60,13 @@ async fn keep(parts: &Parts) {
         let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
         let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
         if is_concerned && is_receiving && replica.seeding.is_none() {
-            drop(keep_one(parts, replica, keeping).await);
+            drop(keep_one(context, replica, keeping).await);
         }
     }
 }
 
-async fn keep_one(parts: &Parts, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
-    let (node, vm, store) = (&parts.node, replica.vm.id, parts.replicas.store(replica).await?);
+async fn keep_one(context: &AgentContext, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
+    let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
     // Held until the commit: the next change set would take the place of this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };

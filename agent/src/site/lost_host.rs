@@ -27,7 +27,7 @@ use crate::decide::vms::verb::stay_command;
 use crate::node::levels::known_everywhere;
 use crate::node::{Node, sight, sightings};
 use crate::vms::actions::failover;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{self, name, newest, replica_at};
 
 /// Whether the failed-over `vm` was on the lost `host`. After `cluster recover` no member has that name any more.
@@ -66,8 +66,8 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
 }
 
 /// The host on which the VM of `replica` starts, and its newest point there.
-async fn new_start(parts: &Parts, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
-    let (node, vm) = (&parts.node, replica.vm.id);
+async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
+    let (node, vm) = (&context.node, replica.vm.id);
     // Somebody may have migrated it, and then it runs on.
     if let Some(host) = sightings::recent(node, Duration::ZERO).await.of(vm).runs_on.first() {
         return Err(Refusal::new(Class::Refused, "still_running", format!("it runs on {}", name(state, *host)))
@@ -81,7 +81,7 @@ async fn new_start(parts: &Parts, state: &State, replica: &Replica) -> Result<(M
         .copied()
         .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
     for host in recovered.into_iter().chain(other_hosts(state, replica, &live)).chain(behind) {
-        let Some(copy) = replica_at(parts, host, vm).await else { continue };
+        let Some(copy) = replica_at(context, host, vm).await else { continue };
         let own =
             newest(&copy.points).filter(|point| state.fork_of(vm).is_some_and(|fork| point.sequence >= fork.number));
         let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
@@ -97,14 +97,14 @@ async fn new_start(parts: &Parts, state: &State, replica: &Replica) -> Result<(M
     Err(Refusal::new(Class::Refused, "no_copy", "no other host that answers has a copy of it").remedy(remedy))
 }
 
-async fn row(parts: &Parts, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
+async fn row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, mut row) = (replica.vm.id, selection.row(state, &replica.vm));
     if row.progress.step == RunStep::LeftOut {
         return row;
     }
     let is_after_fork = |point: &Point| state.fork_of(vm).is_some_and(|fork| point.sequence > fork.number);
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
-    match new_start(parts, state, replica).await {
+    match new_start(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() => {
             let (name, host) = (&replica.vm.name, name(state, replica.holder));
             let why = format!("it was off; `landfall failover unplanned {name} --lost-host {host}` starts it");
@@ -130,8 +130,8 @@ pub(super) async fn restart(node: &Node, vm: VmId, host: MemberId) -> Result<(),
 }
 
 /// Plans that, and begins it.
-pub async fn begin(parts: &Parts, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
-    let (node, state, host) = (&parts.node, parts.node.state(), &request.host);
+pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
+    let (node, state, host) = (&context.node, context.node.state(), &request.host);
     known_everywhere(node, "--lost-host", Level(6))?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
@@ -146,7 +146,7 @@ pub async fn begin(parts: &Parts, request: LostHost, by: String) -> Result<RunSt
     };
     refuse_answering(node, &state, host).await?;
     confirm(&request)?;
-    let rows = in_turns(replicas.iter().map(|replica| row(parts, &state, replica, &selection)).collect()).await;
+    let rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
     let run = SiteRun {
         token: PromotionId(node.outside.random.u128()),
         goal: Goal::Failover,
@@ -173,10 +173,10 @@ pub async fn begin(parts: &Parts, request: LostHost, by: String) -> Result<RunSt
     });
     let warning = format!("{host} must be off and stay off. If it is only cut off, these VMs will run twice.");
     let plan = RunPlan { run, notes: Vec::new(), warnings: vec![warning], blockers: Vec::from_iter(blockers) };
-    if request.dry_run { Ok(planned(parts, &state, plan)) } else { carry_out(parts, &state, plan).await }
+    if request.dry_run { Ok(planned(context, &state, plan)) } else { carry_out(context, &state, plan).await }
 }
 
-async fn carry_out(parts: &Parts, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
+async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.pop().map_or(Ok(()), Err)?;
     let peer = plan.run.peer.clone();
     let under_way = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
@@ -186,20 +186,20 @@ async fn carry_out(parts: &Parts, state: &State, mut plan: RunPlan) -> Result<Ru
         let host = row.progress.node.as_ref().and_then(|host| state.member_named(host));
         if state.vm(row.vm).is_right_unknown() {
             let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
-            Box::pin(failover::verb(parts, &row.vm.into(), keep)).await?;
+            Box::pin(failover::verb(context, &row.vm.into(), keep)).await?;
         } else if let Some(host) = host.filter(|_| under_way.is_some() || !is_of_peer(row)) {
-            restart(&parts.node, row.vm, host.id).await?;
+            restart(&context.node, row.vm, host.id).await?;
         }
     }
     match under_way {
         Some(number) => {
-            let mut run = status(parts, RunSelector(Some(number)))?;
+            let mut run = status(context, RunSelector(Some(number)))?;
             run.warnings.extend(plan.run.vms.iter().filter_map(|row| {
                 let (host, taken_at) = row.progress.node.as_ref().zip(row.progress.taken_at)?;
                 Some(format!("{} starts on {host} as it was at {}.", row.name, Utc(taken_at)))
             }));
             Ok(run)
         }
-        None => commit_plan(parts, plan).await,
+        None => commit_plan(context, plan).await,
     }
 }

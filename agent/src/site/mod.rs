@@ -47,24 +47,24 @@ use landfall_proto::model::{Command, SiteChange};
 use crate::decide::site::RUNS_SINCE;
 use crate::node::question::{self, Question};
 use crate::node::{Node, peers};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// Starts all that a member does for its site, once the site knows runs.
-pub async fn start_workers(parts: Parts) {
-    let Parts { node, replicas, .. } = &parts;
+pub async fn start_workers(context: AgentContext) {
+    let AgentContext { node, replicas, .. } = &context;
     drop(node.consensus.watch_state().wait_for(|state| state.level >= RUNS_SINCE).await);
-    node.start_loop("runs", &parts, |parts| async move { driving::drive_all(&parts).await });
-    node.start_loop("booting-guests", &parts, |parts| async move { signs::ask_guests(&parts).await });
+    node.start_loop("runs", &context, |context| async move { driving::drive_all(&context).await });
+    node.start_loop("booting-guests", &context, |context| async move { signs::ask_guests(&context).await });
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.watch_room_of_guests().await });
-    commands::start_schedule(&parts);
-    plans::start(&parts);
+    commands::start_schedule(&context);
+    plans::start(&context);
     guest_networks::start(node);
-    sharing::start(&parts);
-    protecting::start(&parts);
-    keeping::start_keeping(&parts);
-    keeping::start_dating(&parts);
-    history::start(&parts);
+    sharing::start(&context);
+    protecting::start(&context);
+    keeping::start_keeping(&context);
+    keeping::start_dating(&context);
+    history::start(&context);
 }
 
 /// Commits a change of the site.
@@ -93,15 +93,15 @@ async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline:
 
 /// Asks a node of this cluster, which may be this one.
 pub(crate) async fn ask_node(
-    parts: &Parts,
+    context: &AgentContext,
     member: MemberId,
     asked: MemberRequest,
     deadline: Duration,
 ) -> Result<MemberAnswer, Refusal> {
-    if member == parts.node.me {
-        return Box::pin(answers::to_member(parts, asked))
+    if member == context.node.me {
+        return Box::pin(answers::to_member(context, asked))
             .await?
             .ok_or_else(|| crate::node::answers::mismatched("this host"));
     }
-    question::member(asked).ask_member(&parts.node, member, deadline, "node_unreachable").await
+    question::member(asked).ask_member(&context.node, member, deadline, "node_unreachable").await
 }

@@ -25,7 +25,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::{question, sightings};
 use crate::vms::actions::old_copy::Prospect;
 use crate::vms::actions::{failover, planned};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 
 /// How long the other site may take for its plan: it asks its nodes, and perhaps this site.
@@ -41,16 +41,16 @@ pub(super) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
 }
 
 /// Sends a request that the other site answers with a plan.
-pub(super) async fn ask_for_plan(parts: &Parts, peer: &Fqdn, asked: SiteRequest) -> Result<RunPlan, Refusal> {
-    if !is_new_enough(&parts.node, peer) {
+pub(super) async fn ask_for_plan(context: &AgentContext, peer: &Fqdn, asked: SiteRequest) -> Result<RunPlan, Refusal> {
+    if !is_new_enough(&context.node, peer) {
         let remedy = "upgrade it; or move the VMs one at a time: `landfall status` names each step";
         return Err(
             Refusal::new(Class::Refused, "older_version", format!("{peer} runs an older version")).remedy(remedy)
         );
     }
-    let state = parts.node.state();
+    let state = context.node.state();
     let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
-    match ask_peer(&parts.node, peer, &question::site(asked), deadline).await? {
+    match ask_peer(&context.node, peer, &question::site(asked), deadline).await? {
         SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
         _ => Err(mismatched(peer.as_str())),
     }
@@ -58,7 +58,7 @@ pub(super) async fn ask_for_plan(parts: &Parts, peer: &Fqdn, asked: SiteRequest)
 
 /// The rows of the VMs that `run` would take from this site, in boot order.
 async fn rows(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     run: &SiteRun,
     (selection, homeward): (&Selection, &Homeward),
@@ -67,7 +67,7 @@ async fn rows(
         Goal::Failback => homeward.leaving(state, &run.peer),
         _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
     };
-    let local = if homeward.with.is_empty() { BTreeMap::new() } else { census(&parts.node).await.local };
+    let local = if homeward.with.is_empty() { BTreeMap::new() } else { census(&context.node).await.local };
     let mut rows = Vec::new();
     for vm in vms {
         let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
@@ -90,13 +90,13 @@ async fn rows(
 
 /// Plans `run` at the site that the VMs leave. Without `check` both halves begin, unless something blocks them.
 pub(super) async fn leave(
-    parts: &Parts,
+    context: &AgentContext,
     mut run: SiteRun,
     asked: (&Selection, &Homeward),
     check: bool,
 ) -> Result<RunPlan, Refusal> {
-    let (state, peer) = (parts.node.state(), run.peer.clone());
-    run.vms = rows(parts, &state, &run, asked).await?;
+    let (state, peer) = (context.node.state(), run.peer.clone());
+    run.vms = rows(context, &state, &run, asked).await?;
     run.arrives = false;
     if run.taking_part().next().is_none() {
         let message = format!("no VM runs at {} that would move to {peer}", state.cap().unwrap_or(&peer));
@@ -106,38 +106,38 @@ pub(super) async fn leave(
     state.refuse_run(&peer, run.goal)?;
     refuse_too_many(&state, &mut run)?;
     // A silent site is found out once, and not for each VM.
-    ask_peer(&parts.node, &peer, &question::clock(), DEADLINE / 4).await?;
-    let prospects = in_turns(run.taking_part().map(|row| blockers(parts, &state, row, &peer)).collect()).await;
+    ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await?;
+    let prospects = in_turns(run.taking_part().map(|row| blockers(context, &state, row, &peer)).collect()).await;
     let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
     let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();
     if run.goal == Goal::Failback {
         asked.1.refuse(&state, &run, &unknown)?;
     }
-    let mut plan = rehearse(parts, &state, &run, &unknown).await?;
+    let mut plan = rehearse(context, &state, &run, &unknown).await?;
     // They replicate back to this site afterwards.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
-    Box::pin(fitting::check(parts, &state, &mut plan)).await;
-    plan.warnings.extend(sightings::silence(&parts.node).await);
-    plan.notes.extend(stopped_with_them(parts, &state, &run).await);
+    Box::pin(fitting::check(context, &state, &mut plan)).await;
+    plan.warnings.extend(sightings::silence(&context.node).await);
+    plan.notes.extend(stopped_with_them(context, &state, &run).await);
     if run.goal == Goal::Failback {
-        plan.warnings.extend(homeward::offer(parts, &run).await);
+        plan.warnings.extend(homeward::offer(context, &run).await);
     }
     if !check && plan.blockers.is_empty() {
-        introduce(parts, &run, &unknown).await?;
+        introduce(context, &run, &unknown).await?;
         let arrive = SiteRequest::Arrive { run: for_request(&run), check: false };
-        plan.blockers = ask_for_plan(parts, &peer, arrive).await?.blockers;
+        plan.blockers = ask_for_plan(context, &peer, arrive).await?.blockers;
     }
     if !check && plan.blockers.is_empty() {
-        large::begin(&parts.node, run).await?;
+        large::begin(&context.node, run).await?;
     }
     Ok(plan)
 }
 
 /// What else Pacemaker stops together with the VMs of `run`.
-async fn stopped_with_them(parts: &Parts, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+async fn stopped_with_them(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
     let of_vm = async |primary: &Primary| {
-        let notes = planned::sender_notes(&parts.node, primary).await.into_iter();
+        let notes = planned::sender_notes(&context.node, primary).await.into_iter();
         notes.filter(|note| note.code == PACEMAKER_GROUP).map(|note| (note.vm, note.message)).collect::<Vec<_>>()
     };
     let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
@@ -157,11 +157,11 @@ fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
 }
 
 /// Places the replicas of the VMs that the other site does not know. Its half of the run needs them.
-async fn introduce(parts: &Parts, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
-    let state = parts.node.state();
+async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+    let state = context.node.state();
     let one = async |vm: VmId| match state.has_vm_itself(vm) {
-        true => rerouting::place(parts, &state, vm, &run.peer).await,
-        false => protecting::enable_one(parts, &protecting::usual_rule(&state, &run.peer), vm).await,
+        true => rerouting::place(context, &state, vm, &run.peer).await,
+        false => protecting::enable_one(context, &protecting::usual_rule(&state, &run.peer), vm).await,
     };
     for some in unknown.chunks(protecting::AT_ONCE) {
         join_all(some.iter().map(|vm| one(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
@@ -170,7 +170,7 @@ async fn introduce(parts: &Parts, run: &SiteRun, unknown: &[VmId]) -> Result<(),
 }
 
 /// The plan as the other site sees it. That site does not know the `unknown` VMs, nor the disks of one that it is not sent.
-async fn rehearse(parts: &Parts, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
+async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
     let mut known = for_request(run);
     known.vms.retain(|row| !unknown.contains(&row.vm));
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
@@ -178,14 +178,14 @@ async fn rehearse(parts: &Parts, state: &State, run: &SiteRun, unknown: &[VmId])
         let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < Level(5)) {
             SiteRequest::Arrive { run: known, check: true }
         } else {
-            let local = census(&parts.node).await.local.into_iter();
+            let local = census(&context.node).await.local.into_iter();
             let unsent = local.filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
             // Rows fill the frame of a large run.
             disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
             SiteRequest::Rehearse(Form, known, disks)
         };
-        plan = RunPlan { run: run.clone(), ..ask_for_plan(parts, &run.peer, asked).await? };
+        plan = RunPlan { run: run.clone(), ..ask_for_plan(context, &run.peer, asked).await? };
     }
     let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
         true => format!("it replicates to {} again; only the differences are sent", run.peer),
@@ -196,18 +196,18 @@ async fn rehearse(parts: &Parts, state: &State, run: &SiteRun, unknown: &[VmId])
 }
 
 /// What keeps the VM of `row` from moving to `to`. One that is sent there counts as having its copy.
-pub(super) async fn blockers(parts: &Parts, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
+pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
     let vm = state.vm(row.vm);
     let known = |blockers| Prospect { has_old_copy: true, blockers };
     let mut found = match (vm.promotion, vm.primary) {
         (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
         (_, Some(primary)) if primary.to == *to => {
-            known(failover::blockers(parts, row.vm, &FailoverAction::Planned.into()).await)
+            known(failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await)
         }
-        _ => rerouting::prospect(parts, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
+        _ => rerouting::prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
-        found.blockers.extend(known_everywhere(&parts.node, "another destination for a VM", Level(5)).err());
+        found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", Level(5)).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // The run stops an old copy that runs.
@@ -224,8 +224,13 @@ pub(super) fn from_home(state: &State, run: &SiteRun, selection: &Selection, che
 }
 
 /// `home` wants its VMs back.
-pub(super) async fn called_home(parts: &Parts, home: &Fqdn, theirs: &SiteRun, check: bool) -> Result<RunPlan, Refusal> {
-    let state = parts.node.state();
+pub(super) async fn called_home(
+    context: &AgentContext,
+    home: &Fqdn,
+    theirs: &SiteRun,
+    check: bool,
+) -> Result<RunPlan, Refusal> {
+    let state = context.node.state();
     if let Some((_, run)) = state.site.half(home, theirs.token).filter(|(_, run)| run.goal == Goal::Failback) {
         // Its request has reached two nodes.
         return Ok(RunPlan {
@@ -241,5 +246,5 @@ pub(super) async fn called_home(parts: &Parts, home: &Fqdn, theirs: &SiteRun, ch
     let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
     let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };
-    leave(parts, run, (&selection, &homeward), check).await.map(within_a_frame)
+    leave(context, run, (&selection, &homeward), check).await.map(within_a_frame)
 }

@@ -24,7 +24,7 @@ use crate::node::blocking::blocking;
 use crate::node::levels::known_everywhere;
 use crate::node::workers::Wake;
 use crate::node::{Node, question};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// How often a change is looked for.
@@ -33,8 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// `vm set --order --port`, at either site. The other one is asked first, so that both have the same plan.
-pub async fn set_boot(parts: &Parts, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "a boot order", RUNS_SINCE)?;
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
@@ -46,7 +46,7 @@ pub async fn set_boot(parts: &Parts, vm: &VmSelector, request: BootSet) -> Resul
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
     // At night the order must be changeable without the dead site.
-    if is_new_enough(node, peer) && parts.watch.silent_since(peer).is_none() {
+    if is_new_enough(node, peer) && context.watch.silent_since(peer).is_none() {
         ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), DEADLINE).await?;
     }
     commit(node, SiteChange::Boot(spec.id, boot)).await?;
@@ -72,20 +72,21 @@ struct Memory {
 }
 
 /// Works out what this node offers, and commits what has changed of the VMs that it sends.
-pub(super) fn start(parts: &Parts) {
-    parts
-        .node
-        .start_worker("profiles", Wake::every(CHECK_INTERVAL), parts, |parts, memory| Box::pin(observe(parts, memory)));
+pub(super) fn start(context: &AgentContext) {
+    context.node.start_worker("profiles", Wake::every(CHECK_INTERVAL), context, |context, memory| {
+        Box::pin(observe(context, memory))
+    });
 }
 
-async fn observe(parts: &Parts, memory: &mut Memory) {
+async fn observe(context: &AgentContext, memory: &mut Memory) {
     let Memory { before, due, asked } = memory;
-    let node = &parts.node;
+    let node = &context.node;
     let Ok(service) = node.vms.service() else { return };
     let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
     let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
     let own = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
-    let is_stuck = |vm| parts.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
+    let is_stuck =
+        |vm| context.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
     let now: Vec<_> = own()
         .map(|report| Observed {
             vm: report.vm.id,

@@ -25,7 +25,7 @@ use crate::node::levels::{check_frequency, known_everywhere};
 use crate::node::vm_side::TEST_VM;
 use crate::node::workers::Wake;
 use crate::vms::actions::{reaching, relationships};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{Census, census};
 
 /// Half a day of hourly points, unless the operator says otherwise.
@@ -71,8 +71,8 @@ pub(super) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
 }
 
 /// Commits the rule, and enables the VMs that exist.
-pub async fn protect(parts: &Parts, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "`site protect`", RUNS_SINCE)?;
     let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
     let to = the_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
@@ -83,7 +83,7 @@ pub async fn protect(parts: &Parts, request: SiteProtect) -> Result<SiteProtecte
     let (except, census) = (resolve_all(node, &request.except).await?, census(node).await);
     let mut vms = among(&census, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
-    let mut stranded = if request.to.is_some() { stranded(parts, &state, &to) } else { Vec::new() };
+    let mut stranded = if request.to.is_some() { stranded(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
     let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|one| one.uuid != **vm)).count() as u32;
     vms.splice(..0, stranded);
@@ -93,7 +93,7 @@ pub async fn protect(parts: &Parts, request: SiteProtect) -> Result<SiteProtecte
             commit(node, SiteChange::Exempt(vm)).await?;
         }
         commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
-        enable_in_rounds(parts, &rule, census, &mut vms).await;
+        enable_in_rounds(context, &rule, census, &mut vms).await;
     }
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
     let no_way_home = state.permit(&to).err().map(|why| format!("after a failover the VMs could not come home: {why}"));
@@ -109,8 +109,8 @@ fn is_due(vm: &UnprotectedVm) -> bool {
 }
 
 /// The VMs that run here, and are failed over from another site than `to` or replicate to one that is silent.
-fn stranded(parts: &Parts, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
-    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || parts.watch.silent_since(peer).is_some();
+fn stranded(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
+    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.watch.silent_since(peer).is_some();
     let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
     let here = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
     let is_stranded = |vm: &VmRecord<'_>| {
@@ -145,11 +145,11 @@ fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
 }
 
 /// A busy host reports some VMs late, or with a fault that passes. So those are tried again while any round enables one.
-async fn enable_in_rounds(parts: &Parts, rule: &Protection, mut found: Census, vms: &mut [UnprotectedVm]) {
-    let (node, mut progress_at) = (&parts.node, Instant::now());
+async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: Census, vms: &mut [UnprotectedVm]) {
+    let (node, mut progress_at) = (&context.node, Instant::now());
     let mut open: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
     loop {
-        enable_all(parts, rule, &found, &mut open).await;
+        enable_all(context, rule, &found, &mut open).await;
         let has_enabled = open.iter().any(|vm| is_due(vm));
         let has_fault_at_host = |vm: VmId| found.local.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
         open.retain(|vm| !is_due(vm) && (is_unreported(vm) || has_fault_at_host(vm.uuid)));
@@ -189,11 +189,11 @@ fn is_unreported(vm: &UnprotectedVm) -> bool {
 }
 
 /// Enables those of `vms` that are due, and records why not. The nodes are asked for their VMs only once.
-async fn enable_all(parts: &Parts, rule: &Protection, census: &Census, vms: &mut [&mut UnprotectedVm]) {
-    let node = &parts.node;
+async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, vms: &mut [&mut UnprotectedVm]) {
+    let node = &context.node;
     let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
     let ports = match vms.iter().find(|vm| is_due(vm) && is_here(vm.uuid)) {
-        Some(vm) => reaching::check_data_ports(parts, &vm.uuid.into(), &rule.to).await,
+        Some(vm) => reaching::check_data_ports(context, &vm.uuid.into(), &rule.to).await,
         None => Ok(()),
     };
     let one = async |vm: VmId| {
@@ -201,8 +201,8 @@ async fn enable_all(parts: &Parts, rule: &Protection, census: &Census, vms: &mut
         let fault = census.local.get(&vm).and_then(|(_, local)| local.fault.clone());
         fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
         match node.state().has_vm_itself(vm) {
-            true => rerouting::reroute(parts, vm, &rule.to, false).await,
-            false => enable(parts, rule, vm, census.local.get(&vm)).await,
+            true => rerouting::reroute(context, vm, &rule.to, false).await,
+            false => enable(context, rule, vm, census.local.get(&vm)).await,
         }
     };
     let mut due: Vec<_> = vms.iter_mut().filter(|vm| is_due(vm)).collect();
@@ -216,38 +216,38 @@ async fn enable_all(parts: &Parts, rule: &Protection, census: &Census, vms: &mut
     drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
 }
 
-pub(super) async fn enable_one(parts: &Parts, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
-    reaching::check_data_ports(parts, &vm.into(), &rule.to).await?;
-    Box::pin(enable(parts, rule, vm, None)).await
+pub(super) async fn enable_one(context: &AgentContext, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
+    reaching::check_data_ports(context, &vm.into(), &rule.to).await?;
+    Box::pin(enable(context, rule, vm, None)).await
 }
 
 /// Enables `vm`, which may have been `found` on a node, with the points and exclusions that it has had before.
 async fn enable(
-    parts: &Parts,
+    context: &AgentContext,
     rule: &Protection,
     vm: VmId,
     found: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
-    let former = parts.node.state().former_options(vm).cloned();
+    let former = context.node.state().former_options(vm).cloned();
     let points = former.as_ref().map_or(0, |former| former.recovery_points).max(rule.recovery_points);
     let mut request = rerouting::request(&rule.to, rule.frequency, points)?;
     let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
         Some(found) => found.clone(),
-        None => relationships::measured(&parts.node, &vm.into(), vm, &request).await?,
+        None => relationships::measured(&context.node, &vm.into(), vm, &request).await?,
     };
     request.exclude = former.map(|former| former.excluded).unwrap_or_default();
     request.exclude.retain(|target| local.vm.disks.iter().any(|disk| disk.target == *target));
-    relationships::begin(parts, &host, &local, &request).await.map(drop)
+    relationships::begin(context, &host, &local, &request).await.map(drop)
 }
 
 /// Has the owner enable new VMs under the rule. One that is refused is tried again as if it were new.
-pub(super) fn start(parts: &Parts) {
-    let wake = Wake::after(minutes(&parts.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
-    parts.node.start_worker("new-vms", wake, parts, |parts, seen| Box::pin(protect_new_vms(parts, seen)));
+pub(super) fn start(context: &AgentContext) {
+    let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
+    context.node.start_worker("new-vms", wake, context, |context, seen| Box::pin(protect_new_vms(context, seen)));
 }
 
-async fn protect_new_vms(parts: &Parts, seen: &mut BTreeMap<VmId, Instant>) {
-    let node = &parts.node;
+async fn protect_new_vms(context: &AgentContext, seen: &mut BTreeMap<VmId, Instant>) {
+    let node = &context.node;
     let mut vms = unprotected(node).await;
     let state = node.state();
     state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
@@ -257,7 +257,7 @@ async fn protect_new_vms(parts: &Parts, seen: &mut BTreeMap<VmId, Instant>) {
         let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
         let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
         *since = Instant::now();
-        if let Err(refusal) = enable_one(parts, rule, vm.uuid).await {
+        if let Err(refusal) = enable_one(context, rule, vm.uuid).await {
             node.events.record(
                 Happening::warning("vm_unprotected", format!("{} gets no replica: {refusal}", vm.name)).vm(vm.uuid),
             );

@@ -20,7 +20,7 @@ use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::vms::actions::points::resolve_any;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
 use crate::vms::status::history;
@@ -29,13 +29,13 @@ use crate::vms::status::history;
 const DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// Each node that answers with its points, oldest first. The holder comes first: if it refuses, the copies stay alike.
-async fn listings(parts: &Parts, state: &State, vm: VmId) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
+async fn listings(context: &AgentContext, state: &State, vm: VmId) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
     let mut all = Vec::new();
     if let Some(replica) = state.replicas.get(&vm) {
-        all.push((replica.holder, release::holder_of(parts, state, replica).await?.points));
-        all.extend(copies(parts, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
+        all.push((replica.holder, release::holder_of(context, state, replica).await?.points));
+        all.extend(copies(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
     } else {
-        all.extend(history::former(parts, vm).await.into_iter().map(|(former, points)| (former.holder, points)));
+        all.extend(history::former(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)));
     }
     all.iter_mut().for_each(|(_, points)| points.retain(|point| point.state != PointState::Unreachable));
     if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
@@ -54,14 +54,18 @@ fn meant(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: 
 }
 
 /// Removes points on every node that has them.
-pub async fn remove(parts: &Parts, selector: &VmSelector, request: PointRemove) -> Result<PointsRemoved, Refusal> {
-    known_everywhere(&parts.node, "`point remove`", HISTORY_SINCE)?;
+pub async fn remove(
+    context: &AgentContext,
+    selector: &VmSelector,
+    request: PointRemove,
+) -> Result<PointsRemoved, Refusal> {
+    known_everywhere(&context.node, "`point remove`", HISTORY_SINCE)?;
     if request.points.is_empty() == request.older_than_seconds.is_none() {
         return Err(Refusal::invalid("points", "", "give either points or older_than_seconds"));
     }
-    let vm = resolve_any(parts, selector).await?;
-    let (state, now) = (parts.node.state(), parts.node.outside.clock.wall());
-    let listed = listings(parts, &state, vm).await?;
+    let vm = resolve_any(context, selector).await?;
+    let (state, now) = (context.node.state(), context.node.outside.clock.wall());
+    let listed = listings(context, &state, vm).await?;
     let due: Vec<_> =
         listed.iter().map(|(member, points)| (*member, meant(&state, vm, points, &request, now))).collect();
     let points: BTreeSet<u64> = due.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
@@ -83,7 +87,7 @@ pub async fn remove(parts: &Parts, selector: &VmSelector, request: PointRemove) 
     };
     for (member, points) in due.into_iter().filter(|(_, points)| !points.is_empty() && !request.dry_run) {
         let node = name(&state, member);
-        let answer = ask_node(parts, member, MemberRequest::RemovePoints(Form, vm, points), DEADLINE).await;
+        let answer = ask_node(context, member, MemberRequest::RemovePoints(Form, vm, points), DEADLINE).await;
         match answer.map_err(|refusal| Refusal { message: format!("on {node}: {}", refusal.message), ..refusal })? {
             MemberAnswer::Freed(_, bytes) => drop(removed.freed_bytes.insert(node, bytes)),
             _ => return Err(mismatched(node.as_str())),
@@ -93,9 +97,9 @@ pub async fn remove(parts: &Parts, selector: &VmSelector, request: PointRemove) 
 }
 
 /// Removes points from this node, and returns the bytes that have become free.
-pub(super) async fn here(parts: &Parts, vm: VmId, points: Vec<PointName>) -> Result<u64, Refusal> {
-    let node = &parts.node;
-    let (freed, newest) = parts.replicas.remove_points(vm, points.clone()).await?;
+pub(super) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName>) -> Result<u64, Refusal> {
+    let node = &context.node;
+    let (freed, newest) = context.replicas.remove_points(vm, points.clone()).await?;
     let numbers: Vec<u64> = points.iter().map(|point| point.sequence).collect();
     let message = format!("an operator has removed the points {numbers:?} of {vm}");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));

@@ -14,7 +14,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::question;
 use crate::vms::actions::old_copy::{Prospect, once_yielded};
 use crate::vms::actions::{placing, resolving};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::places;
 
@@ -22,16 +22,16 @@ use crate::vms::status::places;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Asks `to` to keep the replica instead of its `old` copy; with `check` only whether it would.
-async fn ask(parts: &Parts, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
+async fn ask(context: &AgentContext, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
     let asked = question::reverse(vm, old.back, old.parent, check);
-    ask_peer(&parts.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
+    ask_peer(&context.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
 }
 
-pub(super) async fn prospect(parts: &Parts, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
+pub(super) async fn prospect(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
     let Some(old) = state.old_copy_at(vm, to) else {
         return Ok(Prospect { has_old_copy: false, blockers: Vec::new() });
     };
-    match ask(parts, vm, &old, true).await {
+    match ask(context, vm, &old, true).await {
         Err(why) if why.code == "not_allowed" => {
             Ok(Prospect { has_old_copy: false, blockers: vec![other_peer(vm, to)] })
         }
@@ -47,17 +47,17 @@ fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
 }
 
 /// Has `to` keep a replica of `vm`, which may be there already. Nothing is sent yet.
-pub(super) async fn place(parts: &Parts, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
+pub(super) async fn place(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
     let record = state.vm(vm);
     let of_primary = record.primary.map(|one| (&one.vm, one.frequency, one.recovery_points, one.sender));
     let of_replica = record.replica.map(|one| (&one.vm, one.frequency, one.recovery_points, Some(one.holder)));
     let (spec, frequency, points, host) =
         of_primary.or(of_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let images = match host {
-        Some(host) => places::images(parts, &name(state, host), vm).await,
+        Some(host) => places::images(context, &name(state, host), vm).await,
         None => Vec::new(),
     };
-    placing::place(parts, &request(to, frequency, points)?, spec, &images).await.map(drop)
+    placing::place(context, &request(to, frequency, points)?, spec, &images).await.map(drop)
 }
 
 /// A request for replication without further options.
@@ -77,25 +77,25 @@ pub(super) fn request(to: &Fqdn, frequency: landfall_proto::model::Frequency, po
 }
 
 /// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
-pub(super) async fn reroute(parts: &Parts, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub(super) async fn reroute(context: &AgentContext, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     known_everywhere(node, "another destination for a VM", HISTORY_SINCE)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
     let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
-            let given_up = resolving::give_up_at(parts, peer, vm, (old.back.id, old.parent, old.back.point)).await;
+            let given_up = resolving::give_up_at(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
             given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
         }
-        let asking = || ask(parts, vm, &old, false);
+        let asking = || ask(context, vm, &old, false);
         // A failback repeats this step by itself.
         let Prospect { has_old_copy, blockers } = if is_home { asking().await? } else { once_yielded(asking).await? };
         blockers.into_iter().next().map_or(Ok(()), Err)?;
         is_kept |= has_old_copy;
     }
     if !is_kept {
-        place(parts, &state, vm, to).await?;
+        place(context, &state, vm, to).await?;
     }
     node.proposer.commit(command_of(vm, step)).await.map(drop)
 }

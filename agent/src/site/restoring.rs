@@ -29,7 +29,7 @@ use crate::node::levels::known_everywhere;
 use crate::node::rewind;
 use crate::vms::actions::failover::{confirm_name, history};
 use crate::vms::actions::rewinding;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, resolve};
 
 /// How a VM gets a point.
@@ -42,8 +42,13 @@ struct Way {
 }
 
 /// Plans a restore and begins it. If the same one is under way, that is the answer.
-pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: String) -> Result<RunStatus, Refusal> {
-    let node = &parts.node;
+pub async fn begin(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: VmRestore,
+    by: String,
+) -> Result<RunStatus, Refusal> {
+    let node = &context.node;
     known_everywhere(node, "`vm restore`", HISTORY_SINCE)?;
     let before = request.before.map(|time| time.0);
     let which =
@@ -55,7 +60,7 @@ pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: Strin
         return Err(Refusal::invalid("before", &Utc(time).to_string(), "give a time that has passed"));
     }
     if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
-        return status(parts, RunSelector(Some(number)));
+        return status(context, RunSelector(Some(number)));
     }
     let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
     if arrival.is_none() {
@@ -65,8 +70,8 @@ pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: Strin
     let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
     confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
     let way = match arrival {
-        Some(arrival) => Box::pin(from_here(parts, &state, vm, arrival, which)).await?,
-        None => Box::pin(from_there(parts, &state, vm, which)).await?,
+        Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which)).await?,
+        None => Box::pin(from_there(context, &state, vm, which)).await?,
     };
     let mut row = Selection::default().row(&state, spec);
     row.progress = way.progress;
@@ -86,7 +91,7 @@ pub async fn begin(parts: &Parts, vm: &VmSelector, request: VmRestore, by: Strin
     };
     let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
     let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
-    if request.dry_run { Ok(planned(parts, &state, plan)) } else { commit_plan(parts, plan).await }
+    if request.dry_run { Ok(planned(context, &state, plan)) } else { commit_plan(context, plan).await }
 }
 
 fn progress_to(point: &Point) -> Progress {
@@ -94,16 +99,16 @@ fn progress_to(point: &Point) -> Progress {
 }
 
 /// A point of the other site.
-async fn from_there(parts: &Parts, state: &State, vm: VmId, which: Which) -> Result<Way, Refusal> {
+async fn from_there(context: &AgentContext, state: &State, vm: VmId, which: Which) -> Result<Way, Refusal> {
     let primary = rewinding::sent(state, vm, "vm restore")?;
-    let sender = primary.sender.unwrap_or(parts.node.me);
-    rewinding::check_label(parts, primary, true).await?;
-    let (point, disks) = rewind::made(which, |asked| rewind::ask(&parts.node, primary, asked)).await?;
+    let sender = primary.sender.unwrap_or(context.node.me);
+    rewinding::check_label(context, primary, true).await?;
+    let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
     if point.state == PointState::Damaged {
         return Err(Refusal::new(Class::Refused, "damaged", format!("point {} is damaged", point.sequence))
             .remedy(format!("choose another one: `landfall point list {vm}`")));
     }
-    let RewindAnswer::Notes(notes) = rewinding::ask(parts, sender, vm, RewindRequest::Plan(disks)).await? else {
+    let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, RewindRequest::Plan(disks)).await? else {
         return Err(mismatched("its host"));
     };
     Ok(Way {
@@ -114,25 +119,31 @@ async fn from_there(parts: &Parts, state: &State, vm: VmId, which: Which) -> Res
 }
 
 /// A point that this site has from before the VM's `arrival`.
-async fn from_here(parts: &Parts, state: &State, vm: VmId, arrival: Arrival, which: Which) -> Result<Way, Refusal> {
+async fn from_here(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    arrival: Arrival,
+    which: Which,
+) -> Result<Way, Refusal> {
     let point = match which {
-        Which::Before(time) => own_point(parts, state, vm, arrival, time).await,
-        Which::Number(_) => rewinding::made_here(parts, vm, which).await,
+        Which::Before(time) => own_point(context, state, vm, arrival, time).await,
+        Which::Number(_) => rewinding::made_here(context, vm, which).await,
     };
     let point = match point {
         // The other site may have had points of it before.
         Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
             state.refuse_restore(vm)?;
-            return from_there(parts, state, vm, which).await;
+            return from_there(context, state, vm, which).await;
         }
         found => found?,
     };
-    known_everywhere(&parts.node, "`vm restore` to a point of this site", Level(6))?;
+    known_everywhere(&context.node, "`vm restore` to a point of this site", Level(6))?;
     state.refuse_rewind(vm)?;
-    let rewind = history::rewind(parts, vm, point.sequence, false).await?;
+    let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let then = rewinding::disks_here(parts, vm, point.sequence).await?;
+    let then = rewinding::disks_here(context, vm, point.sequence).await?;
     let now = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks).map(|disk| &disk.target);
     let later = now.filter(|disk| is_disk_of_guest(disk.as_str()) && !then.contains(disk));
     let notes = later
@@ -143,13 +154,13 @@ async fn from_here(parts: &Parts, state: &State, vm: VmId, arrival: Arrival, whi
 
 /// The newest point by `time` that the VM descends from.
 async fn own_point(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     arrival: Arrival,
     time: UnixMillis,
 ) -> Result<Point, Refusal> {
-    let found = rewinding::made_here(parts, vm, Which::Before(time)).await;
+    let found = rewinding::made_here(context, vm, Which::Before(time)).await;
     if let Ok(point) = &found
         && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
     {
@@ -160,7 +171,7 @@ async fn own_point(
     let point = found?;
     dating::refuse_during_stay(state, vm, time, &point)?;
     match arrival.from.filter(|from| *from < point.sequence) {
-        Some(from) => rewinding::made_here(parts, vm, Which::Number(from)).await,
+        Some(from) => rewinding::made_here(context, vm, Which::Number(from)).await,
         None => Ok(point),
     }
 }

@@ -13,28 +13,30 @@ use super::ask_node;
 use crate::decide::keep::reserve;
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::sight;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How long a node may take. One that is silent, or whose disk hangs, is reported elsewhere.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// The storage locations with less room than their reserve.
-pub async fn findings(parts: &Parts) -> Vec<Finding> {
-    let state = parts.node.state();
+pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
     let is_asked = |member: MemberId| {
-        (member == parts.node.me || state.level >= HISTORY_SINCE)
+        (member == context.node.me || state.level >= HISTORY_SINCE)
             && state.replicas.values().any(|one| one.is_kept_at(member))
     };
-    let of =
-        async |member: MemberId| match timeout(DEADLINE, ask_node(parts, member, MemberRequest::Room(Form), DEADLINE))
-            .await
-        {
-            Ok(Ok(MemberAnswer::Room(_, rooms))) => {
-                rooms.iter().filter_map(|room| reserve::finding(&state, member, room)).collect()
-            }
-            _ => Vec::new(),
-        };
-    let live = sight::live(&parts.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
+    let of = async |member: MemberId| match timeout(
+        DEADLINE,
+        ask_node(context, member, MemberRequest::Room(Form), DEADLINE),
+    )
+    .await
+    {
+        Ok(Ok(MemberAnswer::Room(_, rooms))) => {
+            rooms.iter().filter_map(|room| reserve::finding(&state, member, room)).collect()
+        }
+        _ => Vec::new(),
+    };
+    let live = sight::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
     let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
     join_all(asked).await.concat()
 }

@@ -13,7 +13,7 @@ use landfall_vm::site::GuestQuestion;
 use super::ask_node;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// The bytes of all pictures of a node. Those of the oldest runs go first.
 const ALL_MAX: u64 = 256 << 20;
@@ -66,12 +66,12 @@ pub(super) async fn part(node: &Node, run: PromotionId, vm: VmId, offset: u64) -
 }
 
 /// The picture of a VM in a run, if its node answers and has one.
-pub async fn fetch(parts: &Parts, run: &SiteRun, row: &RunVm) -> Option<Vec<u8>> {
-    let member = parts.node.state().member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
+pub async fn fetch(context: &AgentContext, run: &SiteRun, row: &RunVm) -> Option<Vec<u8>> {
+    let member = context.node.state().member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
     let mut png = Vec::new();
     while png.len() < ONE_MAX {
         let asked = MemberRequest::Screenshot { run: run.token, vm: row.vm, offset: png.len() as u64 };
-        let MemberAnswer::Bytes(part) = ask_node(parts, member, asked, DEADLINE).await.ok()? else { return None };
+        let MemberAnswer::Bytes(part) = ask_node(context, member, asked, DEADLINE).await.ok()? else { return None };
         png.extend(&part);
         if part.len() < PART {
             return Some(png).filter(|png| !png.is_empty());

@@ -18,7 +18,7 @@ use crate::node::answers::fits;
 use crate::node::workers::Wake;
 use crate::node::workers::contained;
 use crate::node::{Node, question};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
 
 /// How often a change is looked for.
@@ -118,14 +118,14 @@ struct Memory {
 /// Has the owner send each peer what has changed, and hourly all of it.
 ///
 /// A silent peer holds up no other: during an outage, VMs can move on to a third site within seconds.
-pub(super) fn start(parts: &Parts) {
+pub(super) fn start(context: &AgentContext) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner();
-    parts.node.start_worker("sharing", wake, parts, |parts, memory| Box::pin(share(parts, memory)));
+    context.node.start_worker("sharing", wake, context, |context, memory| Box::pin(share(context, memory)));
 }
 
-async fn share(parts: &Parts, memory: &mut Memory) {
+async fn share(context: &AgentContext, memory: &mut Memory) {
     let Memory { sent, since, under_way, unprotected, counted, seen } = memory;
-    let node = &parts.node;
+    let node = &context.node;
     sent.extend(std::iter::from_fn(|| under_way.try_join_next()?.ok()));
     let state = node.state();
     let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());

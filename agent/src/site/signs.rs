@@ -21,7 +21,7 @@ use crate::decide::site::run::node_of;
 use crate::failover::test_vm;
 use crate::node::{Node, sightings};
 use crate::send::left_out;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How often a guest is asked.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,32 +34,33 @@ fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
 }
 
 /// What this node sees of `vm`.
-pub(super) fn of(parts: &Parts, vm: VmId) -> Signs {
-    let state = parts.node.state();
+pub(super) fn of(context: &AgentContext, vm: VmId) -> Signs {
+    let state = context.node.state();
     let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
-    let (figures, sender) = (parts.node.runs.lock().get(&vm).cloned().unwrap_or_default(), parts.senders.figures(vm));
+    let (figures, sender) =
+        (context.node.runs.lock().get(&vm).cloned().unwrap_or_default(), context.senders.figures(vm));
     let runs = |report: &landfall_vm::service::VmReport| {
         report.vm.id == running_vm(run, row)
             && report.state == VmState::Running
             && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
     };
     let (guest, unaddressed) =
-        row.progress.failover.and_then(|id| parts.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
+        row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
-    let may_start_again = is_about_to_stop && !parts.failover.has_unlocked(vm);
+    let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
     // One that is owed a start counts as running, so that it is started after this run.
     let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
-    let running = parts.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
+    let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
     let leaving = state.primaries.get(&vm).filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
     let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
-    let home = parts.failover.home_signs(vm);
+    let home = context.failover.home_signs(vm);
     Signs {
         step: figures.step,
         running: running.filter(|running| *running || !may_start_again),
-        is_sent: has_point && not_sending.is_none() && parts.senders.backlog(vm).is_none(),
+        is_sent: has_point && not_sending.is_none() && context.senders.backlog(vm).is_none(),
         // A restore waits for its sender itself, and words what holds that up.
         fault: unaddressed
             .or(home.fault.clone())
@@ -98,33 +99,39 @@ fn of_agent(guest: &Guest) -> GuestSigns {
 }
 
 /// What the guest agent of the test of `vm` says. That test is on no network.
-pub(super) async fn of_test(parts: &Parts, vm: VmId) -> Result<GuestSigns, Refusal> {
-    let id =
-        parts.node.state().vm(vm).test.map(|test| test.id).ok_or_else(|| crate::decide::vms::verb::no_failover(vm))?;
-    Ok(of_agent(&parts.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
+pub(super) async fn of_test(context: &AgentContext, vm: VmId) -> Result<GuestSigns, Refusal> {
+    let id = context
+        .node
+        .state()
+        .vm(vm)
+        .test
+        .map(|test| test.id)
+        .ok_or_else(|| crate::decide::vms::verb::no_failover(vm))?;
+    Ok(of_agent(&context.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
 }
 
 /// The rows whose VMs boot on this node, by their failovers.
-fn booting(state: &State, parts: &Parts) -> Vec<(PromotionId, VmId)> {
+fn booting(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
     let rows = state
         .site
         .active()
         .filter(|(_, run)| run.arrives)
         .flat_map(|(_, run)| run.vms.iter().map(move |row| (run, row)));
-    let here = rows
-        .filter(|(run, row)| row.progress.step == RunStep::Booting && node_of(state, run, row) == Some(parts.node.me));
+    let here = rows.filter(|(run, row)| {
+        row.progress.step == RunStep::Booting && node_of(state, run, row) == Some(context.node.me)
+    });
     here.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
 }
 
 /// Asks the guest of each VM that boots here for a run.
-pub(super) async fn ask_guests(parts: &Parts) {
-    let mut states = parts.node.consensus.watch_state();
-    let is_new = |(id, _): &(PromotionId, VmId)| !parts.watch.lock().guests.contains_key(id);
-    while states.wait_for(|state| booting(state, parts).iter().any(is_new)).await.is_ok() {
-        for (id, vm) in booting(&parts.node.state(), parts).into_iter().filter(is_new) {
-            parts.watch.lock().guests.insert(id, (GuestSigns::Unknown, None));
-            let own = parts.clone();
-            parts.node.tasks.spawn(async move {
+pub(super) async fn ask_guests(context: &AgentContext) {
+    let mut states = context.node.consensus.watch_state();
+    let is_new = |(id, _): &(PromotionId, VmId)| !context.watch.lock().guests.contains_key(id);
+    while states.wait_for(|state| booting(state, context).iter().any(is_new)).await.is_ok() {
+        for (id, vm) in booting(&context.node.state(), context).into_iter().filter(is_new) {
+            context.watch.lock().guests.insert(id, (GuestSigns::Unknown, None));
+            let own = context.clone();
+            context.node.tasks.spawn(async move {
                 follow(&own, id, vm).await;
                 own.watch.lock().guests.remove(&id);
             });
@@ -132,8 +139,8 @@ pub(super) async fn ask_guests(parts: &Parts) {
     }
 }
 
-async fn follow(parts: &Parts, id: PromotionId, vm: VmId) {
-    let node = &parts.node;
+async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
+    let node = &context.node;
     let mut pictured = None::<Instant>;
     let mut open_since = None;
     let mut has_answered = false;
@@ -142,15 +149,15 @@ async fn follow(parts: &Parts, id: PromotionId, vm: VmId) {
         let is_it =
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
         let Some((run, row)) = state.site.run_of(vm).filter(is_it) else { return };
-        if let Some(signs) = ask(parts, &state, (run, row), &mut open_since, has_answered).await {
-            let (signs, unaddressed) = with_addresses(parts, running_vm(run, row), signs, &mut open_since).await;
+        if let Some(signs) = ask(context, &state, (run, row), &mut open_since, has_answered).await {
+            let (signs, unaddressed) = with_addresses(context, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
             // The picture comes first, because the answer may end the VM.
             if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
                 screens::take(node, run.token, vm, running_vm(run, row)).await;
                 pictured = Some(Instant::now());
             }
-            parts.watch.lock().guests.insert(id, (signs, unaddressed));
+            context.watch.lock().guests.insert(id, (signs, unaddressed));
         }
         sleep(ASK_INTERVAL).await;
     }
@@ -158,12 +165,12 @@ async fn follow(parts: &Parts, id: PromotionId, vm: VmId) {
 
 /// A guest that is to get addresses is ready once it has them. Also returns why it does not take them.
 async fn with_addresses(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     signs: GuestSigns,
     open_since: &mut Option<Instant>,
 ) -> (GuestSigns, Option<Refusal>) {
-    let addressed = async { parts.node.vms.service()?.give_addresses(vm).await }.await;
+    let addressed = async { context.node.vms.service()?.give_addresses(vm).await }.await;
     let waiting = || GuestSigns::Silent("its new addresses".to_owned());
     match (addressed.unwrap_or(Addressed::Silent), signs) {
         (Addressed::Failed(refusal), answers @ GuestSigns::Answers(_)) => (answers, Some(refusal)),
@@ -175,7 +182,7 @@ async fn with_addresses(
         (Addressed::Pending, GuestSigns::Answers(_)) => (waiting(), None),
         // A port may open before the agent starts, or the guest may have none and cloud-init instead.
         (Addressed::Silent, GuestSigns::Answers(_))
-            if open_since.get_or_insert_with(Instant::now).elapsed() < minutes(&parts.node, 1) =>
+            if open_since.get_or_insert_with(Instant::now).elapsed() < minutes(&context.node, 1) =>
         {
             (waiting(), None)
         }
@@ -185,14 +192,14 @@ async fn with_addresses(
 
 /// `open_since` is when a port was first found open.
 async fn ask(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     (run, row): (&SiteRun, &RunVm),
     open_since: &mut Option<Instant>,
     has_answered: bool,
 ) -> Option<GuestSigns> {
-    let service = parts.node.vms.service().ok().filter(|_| !has_answered)?;
-    let probe = |ports: &[u16]| parts.failover.test_networks.probe(run.token, row.vm, ports);
+    let service = context.node.vms.service().ok().filter(|_| !has_answered)?;
+    let probe = |ports: &[u16]| context.failover.test_networks.probe(run.token, row.vm, ports);
     if let Some((port, open)) = row.boot.port.and_then(|port| Some((port, probe(&[port])?))) {
         return Some(GuestSigns::of_port(port, open.is_some()));
     }
@@ -206,7 +213,8 @@ async fn ask(
         (agent @ GuestSigns::Answers(_), _) => agent,
         // The agent says more, and mostly starts a little later.
         (_, Some(Some(port)))
-            if !guest.has_agent || open_since.get_or_insert_with(Instant::now).elapsed() >= minutes(&parts.node, 1) =>
+            if !guest.has_agent
+                || open_since.get_or_insert_with(Instant::now).elapsed() >= minutes(&context.node, 1) =>
         {
             GuestSigns::of_port(port, true)
         }

@@ -26,7 +26,7 @@ use crate::decide::vms::verb::runs_from_later;
 use crate::failover::running::rehearsal;
 use crate::node::{heard, question, sight};
 use crate::vms::actions::{failover, rewinding};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name};
 use crate::vms::status::history;
@@ -65,40 +65,40 @@ pub(super) fn no_point(before: Option<UnixMillis>) -> Refusal {
 }
 
 /// The points of a replica, from its other copy if its holder does not answer.
-async fn points(parts: &Parts, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+async fn points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
     if !state.replicas.contains(&replica.vm.id) {
-        let mut found = history::former(parts, replica.vm.id).await.into_iter();
+        let mut found = history::former(context, replica.vm.id).await.into_iter();
         return Ok(found
             .find(|(former, _)| former.holder == replica.holder)
             .map(|(_, points)| points)
             .unwrap_or_default());
     }
-    match release::holder_of(parts, state, replica).await {
+    match release::holder_of(context, state, replica).await {
         Ok(holder) => Ok(holder.points),
-        Err(silent) => copies(parts, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
+        Err(silent) => copies(context, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
     }
 }
 
 /// The newest point or tick of `replica` that was here by `before`, and whose number is at most `up_to`.
 pub(super) async fn point_of(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     replica: &Replica,
     before: Option<UnixMillis>,
     up_to: Option<u64>,
 ) -> Result<Option<Point>, Refusal> {
     let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
-    let (vm, mut points) = (replica.vm.id, points(parts, state, replica).await?);
+    let (vm, mut points) = (replica.vm.id, points(context, state, replica).await?);
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen = async {
-        match ask_node(parts, replica.holder, MemberRequest::SeenBy(Form, vm, before?), DEADLINE).await {
+        match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), DEADLINE).await {
             Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
             _ => None,
         }
     };
     let point = dating::newest_before(state, vm, &points, before, seen.await).cloned();
     let tick = match before.filter(|_| state.rewind_span().is_some()) {
-        Some(time) => tick_of(parts, replica, time).await?,
+        Some(time) => tick_of(context, replica, time).await?,
         None => None,
     };
     let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
@@ -110,8 +110,8 @@ pub(super) async fn point_of(
 }
 
 /// Refused if no node with a trail answers: a listed point may be hours older.
-async fn tick_of(parts: &Parts, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
-    let find = |member| rewinding::ask(parts, member, replica.vm.id, RewindRequest::Find(time));
+async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
+    let find = |member| rewinding::ask(context, member, replica.vm.id, RewindRequest::Find(time));
     let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
         (Err(silent), Some(copy)) if silent.class == Class::Unreachable => find(*copy).await,
         (found, _) => found,
@@ -124,39 +124,39 @@ async fn tick_of(parts: &Parts, replica: &Replica, time: UnixMillis) -> Result<O
 }
 
 /// Where the points of `vm` lie: its replica, or else the first former one.
-pub(super) async fn source(parts: &Parts, state: &State, vm: VmId) -> Option<Replica> {
+pub(super) async fn source(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
     match state.replicas.get(&vm) {
         Some(replica) if state.has_vm_itself(vm) => {
             Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
         }
         Some(replica) => Some(replica.clone()),
-        None => history::former(parts, vm).await.into_iter().next().map(|(former, _)| former),
+        None => history::former(context, vm).await.into_iter().next().map(|(former, _)| former),
     }
 }
 
 /// Fills in the VMs of `run`. With `--before` these include the other site's VMs that have moved here.
-pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, overcommit: bool) -> RunPlan {
-    let state = parts.node.state();
+pub(super) async fn plan(context: &AgentContext, run: SiteRun, selection: &Selection, overcommit: bool) -> RunPlan {
+    let state = context.node.state();
     let has_moved =
         |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
     let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
-    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(parts, &state, *vm));
+    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(context, &state, *vm));
     let mut replicas: Vec<Replica> = in_turns(sources.collect()).await.into_iter().flatten().collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let mut rows =
-        in_turns(replicas.iter().map(|replica| row(parts, &state, &run, replica, selection)).collect()).await;
+        in_turns(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
     let warnings = cut(&state, &mut rows).into_iter().collect();
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
-        ask_own_site(parts, &state, &mut plan).await;
+        ask_own_site(context, &state, &mut plan).await;
         let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
         let note = "it is at this site already: it is stopped first, and what it has written stays as a branch";
         plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
     }
     // A VM that is here already stays where it is, and only a drill needs memory for it once more.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
-    give_nodes_of(parts, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
-    plan.warnings.extend(short_room(parts).await);
+    give_nodes_of(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    plan.warnings.extend(short_room(context).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let none =
@@ -170,9 +170,9 @@ pub(super) async fn plan(parts: &Parts, run: SiteRun, selection: &Selection, ove
 }
 
 /// What the hosts would change in the VMs of `run`.
-pub(super) async fn adaptations(parts: &Parts, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+pub(super) async fn adaptations(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
     let of_vm = async |replica: &Replica| {
-        let notes = rehearsal::here(&parts.node, replica).await.into_iter();
+        let notes = rehearsal::here(&context.node, replica).await.into_iter();
         notes.map(|note| (replica.vm.id, note)).collect::<Vec<_>>()
     };
     in_turns(run.taking_part().filter_map(|row| state.replicas.get(&row.vm)).map(of_vm).collect()).await.concat()
@@ -189,10 +189,10 @@ fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
     Some(format!("One run can handle {most} VMs. After this failover, the same command starts {more} more."))
 }
 
-async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
+async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
-    let deleted = site::deleted(state, replica, before.unwrap_or(run.begun_at), parts.node.config.testing.day_ms());
+    let deleted = site::deleted(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
         (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
@@ -210,14 +210,14 @@ async fn row(parts: &Parts, state: &State, run: &SiteRun, replica: &Replica, sel
         _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
         _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
         // Without an answer it waits for its node.
-        _ => match point_of(parts, state, replica, before, latest_start(state, run, vm.id)).await {
+        _ => match point_of(context, state, replica, before, latest_start(state, run, vm.id)).await {
             Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
-                match going_back(parts, state, run, vm.id, point).await {
+                match going_back(context, state, run, vm.id, point).await {
                     Ok(point) => take(state, &mut row, &point),
                     Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
                 }
             }
-            Ok(Some(point)) => choose(parts, state, &mut row, &point),
+            Ok(Some(point)) => choose(context, state, &mut row, &point),
             Ok(None) => leave_out(&mut row, no_point(before)),
             Err(why) if why.code == "other_lineage" => {
                 let remedy = format!(
@@ -241,10 +241,10 @@ fn latest_start(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
 }
 
 /// A VM stays off only if it had been off for a day: a UPS shuts all VMs down just before their last point.
-fn choose(parts: &Parts, state: &State, row: &mut RunVm, point: &Point) {
+fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
     let taken_at = dating::instant(state, row.vm, point);
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
-    let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= parts.node.config.testing.day_ms();
+    let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
         let why = Refusal::new(Class::Refused, "stays_off", format!("it last ran on {:.10}", Utc(since).to_string()));
         leave_out(row, why.remedy(format!("`landfall failover unplanned {}` starts it", row.vm)));
@@ -261,7 +261,7 @@ fn take(state: &State, row: &mut RunVm, point: &Point) {
 
 /// The point of a VM that is at this site already. To leave it out would report success while its bad data runs on.
 async fn going_back(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     run: &SiteRun,
     vm: VmId,
@@ -275,7 +275,7 @@ async fn going_back(
         return Err(runs_from_later(state, vm, point.sequence));
     }
     let request = FailoverRequest { point: Some(point.sequence), force: true, ..FailoverAction::Unplanned.into() };
-    failover::blockers(parts, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
+    failover::blockers(context, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
 }
 
 /// Whether `vm` is at this site with a later content than that of the point `sequence`.
@@ -284,16 +284,16 @@ fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
 }
 
 /// Short room only warns: a VM that can write little is better than none.
-pub(super) async fn short_room(parts: &Parts) -> Vec<String> {
-    room::findings(parts).await.into_iter().map(|short| format!("{}: {}", short.message, short.remedy)).collect()
+pub(super) async fn short_room(context: &AgentContext) -> Vec<String> {
+    room::findings(context).await.into_iter().map(|short| format!("{}: {}", short.message, short.remedy)).collect()
 }
 
 /// Leaves out the VMs that would run twice.
-async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
-    let (node, site, asked_at) = (&parts.node, plan.run.peer.clone(), Instant::now());
+async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
+    let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
     let planned = format!("`landfall site failover {site}` there moves them without loss; with --force they run twice");
     if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
-        let since = parts
+        let since = context
             .watch
             .silent_since(&site)
             .map_or("does not answer".to_owned(), |since| format!("has been silent since {}", Utc(since)));
@@ -328,18 +328,18 @@ async fn ask_own_site(parts: &Parts, state: &State, plan: &mut RunPlan) {
 }
 
 /// Gives each VM that has a replica here its node. One that fits nowhere fails, unless memory is to be overcommitted.
-pub(super) fn give_nodes(parts: &Parts, state: &State, plan: &mut RunPlan, overcommit: bool) {
-    give_nodes_of(parts, state, plan, overcommit, |vm| state.replicas.get(&vm));
+pub(super) fn give_nodes(context: &AgentContext, state: &State, plan: &mut RunPlan, overcommit: bool) {
+    give_nodes_of(context, state, plan, overcommit, |vm| state.replicas.get(&vm));
 }
 
 fn give_nodes_of<'a>(
-    parts: &Parts,
+    context: &AgentContext,
     state: &'a State,
     plan: &mut RunPlan,
     overcommit: bool,
     replica: impl Fn(VmId) -> Option<&'a Replica>,
 ) {
-    let offers = sight::offers(&parts.node);
+    let offers = sight::offers(&context.node);
     let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
     let fit = capacity::fit(state, replicas, &offers);

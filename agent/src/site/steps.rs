@@ -18,7 +18,7 @@ use crate::decide::site::{run_view, steps};
 use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::blocking::blocking;
 use crate::node::{Node, sight};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 
 /// How long a step may take, in minutes.
@@ -73,17 +73,17 @@ async fn call(node: &Node, call: StepCall) -> StepOutcome {
 }
 
 /// What is wrong with the steps of the nodes that could own a run.
-pub async fn findings(parts: &Parts) -> Vec<Finding> {
-    let state = parts.node.state();
+pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+    let state = context.node.state();
     let is_asked = |member: MemberId| {
-        (member == parts.node.me || state.level >= HISTORY_SINCE)
+        (member == context.node.me || state.level >= HISTORY_SINCE)
             && state.members.get(&member).is_some_and(|member| !member.witness)
     };
-    let of = async |member: MemberId| match ask_node(parts, member, MemberRequest::Steps(Form), DEADLINE).await {
+    let of = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), DEADLINE).await {
         Ok(MemberAnswer::Steps(_, steps)) => Some((name(&state, member), steps)),
         _ => None,
     };
-    let live = sight::live(&parts.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
+    let live = sight::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
     let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
     steps::findings(&state, &Vec::from_iter(join_all(asked).await.into_iter().flatten()))
 }

@@ -62,10 +62,10 @@ async fn take_part(
     view: &watch::Sender<Arc<View>>,
 ) {
     let round = node.config.testing.gossip.round;
-    let (mut rhythm, mut greeting) = (node.rhythm(round), Greeting::new(round));
+    let (mut interval, mut greeting) = (node.interval(round), Greeting::new(round));
     loop {
         tokio::select! {
-            _ = rhythm.tick() => {}
+            _ = interval.tick() => {}
             () = gossip.a_member_stops() => {}
             () = gossip.ended() => return,
         }

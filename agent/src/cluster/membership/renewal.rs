@@ -50,13 +50,13 @@ const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Renews the certificate of this node whenever that is due, until the task is dropped.
 pub async fn run(node: Node, identity_files: IdentityFiles) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
+    let mut interval = node.interval(CHECK_INTERVAL);
     let mut states = node.consensus.watch_state();
     let (mut failing, mut settled) = (false, true);
     loop {
         let seen = node.known.load().changed;
         tokio::select! {
-            _ = rhythm.tick() => {}
+            _ = interval.tick() => {}
             // A consensus that has ended says nothing more.
             () = another_line(&mut states, seen) => sleep(spread(&node)).await,
             () = sleep(ROTATION_RETRY), if !settled => {}

@@ -48,13 +48,13 @@ const DRAW: &str = "landfall 2026 new home draw";
 
 /// Watches over the members for as long as this agent owns the CAP.
 pub async fn watch_over(node: Node, down: watch::Sender<DownSince>) {
-    let mut rhythm = node.rhythm(CHECK_INTERVAL);
+    let mut interval = node.interval(CHECK_INTERVAL);
     let (mut watch, mut storage, mut questions) = (Watch::default(), Storage::default(), Questions::new());
     let notices = Notices::new(node.tasks.clone());
     loop {
         tokio::select! {
             biased;
-            _ = rhythm.tick() => {}
+            _ = interval.tick() => {}
             () = verdict_due(&node, &watch) => {}
             Some(answer) = questions.next() => {
                 let now = node.outside.clock.now();

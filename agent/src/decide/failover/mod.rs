@@ -1,11 +1,11 @@
 //! What a failover does next, and what it starts.
 
-pub mod debt;
 pub mod hosts;
 pub mod network;
 pub mod next_task;
 pub mod own_disks;
 pub mod own_points;
+pub mod pending_start;
 pub mod seed;
 pub mod switch;
 

@@ -127,7 +127,7 @@ pub struct Survey {
 
 /// What becomes of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum DiskAction {
     /// Its image is written.
     Written {
         /// That image.
@@ -162,7 +162,7 @@ pub struct Plan {
     purpose: Purpose,
     node: NodeName,
     /// The disks, in the order of the survey.
-    pub fates: Vec<(DiskTarget, Fate)>,
+    pub actions: Vec<(DiskTarget, DiskAction)>,
 }
 
 /// What writing images leaves free on a file system of `total_bytes`.
@@ -196,11 +196,11 @@ pub fn refuse_new_image(folder: &Path, free_bytes: u64, bytes: u64) -> Result<()
 
 /// The plan, or why nothing may be written.
 pub fn plan(survey: &Survey) -> Result<Plan, Refusal> {
-    let mut plan = Plan { purpose: survey.purpose.clone(), node: survey.node.clone(), fates: Vec::new() };
+    let mut plan = Plan { purpose: survey.purpose.clone(), node: survey.node.clone(), actions: Vec::new() };
     for (disk, found) in &survey.disks {
         let is_skipped = planted::is(Bug::RestoreSkipsDisk) && survey.is_restore() && plan.written().next().is_some();
-        let fate = if is_skipped { Fate::Unchanged } else { survey.fate(disk, found)? };
-        plan.fates.push((disk.target.clone(), fate));
+        let action = if is_skipped { DiskAction::Unchanged } else { survey.action(disk, found)? };
+        plan.actions.push((disk.target.clone(), action));
     }
     survey.refuse_incomplete(&plan)?;
     survey.refuse_short(&plan)?;
@@ -224,16 +224,16 @@ impl Survey {
         matches!(self.purpose, Purpose::Restore(_))
     }
 
-    fn fate(&self, disk: &Disk, found: &Findings) -> Result<Fate, Refusal> {
+    fn action(&self, disk: &Disk, found: &Findings) -> Result<DiskAction, Refusal> {
         if disk.is_excluded {
-            return Ok(Fate::Excluded);
+            return Ok(DiskAction::Excluded);
         }
-        let Some(content) = disk.wanted else { return Ok(Fate::NotWanted) };
+        let Some(content) = disk.wanted else { return Ok(DiskAction::NotWanted) };
         let may_get_new = self.purpose == Purpose::Homecoming;
         match (&disk.image, &found.objection) {
             (None, _) if may_get_new => self.new_image(content, found, "it has no old image on this host"),
-            (None, _) => Ok(Fate::Gone),
-            (Some(_), _) if content.change == Change::None => Ok(Fate::Unchanged),
+            (None, _) => Ok(DiskAction::Gone),
+            (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
             (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
                 Err(objection.clone().remedy(format!("repair that, and repeat the restore; or {START_THERE}")))
@@ -245,30 +245,32 @@ impl Survey {
             }
             (Some(image), None) => {
                 let growth = found.file.map_or(0, |file| file.growth(image, content));
-                Ok(Fate::Written { image: image.clone(), content, growth })
+                Ok(DiskAction::Written { image: image.clone(), content, growth })
             }
         }
     }
 
-    fn new_image(&self, content: Content, found: &Findings, why: &str) -> Result<Fate, Refusal> {
+    fn new_image(&self, content: Content, found: &Findings, why: &str) -> Result<DiskAction, Refusal> {
         let Some(Place { path, free_bytes }) = found.place.clone() else {
             let message = format!("{why}, and the pool `default` is not a folder, or is not mounted");
             return Err(Refusal::new(Class::Refused, "no_pool", message));
         };
         refuse_new_image(path.parent().unwrap_or(&path), free_bytes, self.data_bytes.unwrap_or(0).min(content.bytes))?;
         let why = if found.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
-        Ok(Fate::New { path, bytes: content.bytes, why })
+        Ok(DiskAction::New { path, bytes: content.bytes, why })
     }
 
     /// Refuses a plan that would not do what it is for.
     fn refuse_incomplete(&self, plan: &Plan) -> Result<(), Refusal> {
-        let named = |is: fn(&Fate) -> bool| {
-            plan.fates.iter().filter(|(_, fate)| is(fate)).map(|(target, _)| target.as_str()).collect::<Vec<_>>()
+        let named = |is: fn(&DiskAction) -> bool| {
+            plan.actions.iter().filter(|(_, action)| is(action)).map(|(target, _)| target.as_str()).collect::<Vec<_>>()
         };
-        let gone = named(|fate| *fate == Fate::Gone);
-        let has_any =
-            !named(|fate| matches!(fate, Fate::Written { .. } | Fate::New { .. } | Fate::Unchanged)).is_empty();
-        let has_other_disks = !gone.is_empty() || !named(|fate| *fate == Fate::NotWanted).is_empty();
+        let gone = named(|action| *action == DiskAction::Gone);
+        let has_any = !named(|action| {
+            matches!(action, DiskAction::Written { .. } | DiskAction::New { .. } | DiskAction::Unchanged)
+        })
+        .is_empty();
+        let has_other_disks = !gone.is_empty() || !named(|action| *action == DiskAction::NotWanted).is_empty();
         match self.purpose {
             Purpose::Restore(_) if !has_any && !gone.is_empty() => {
                 let message = format!(
@@ -287,8 +289,8 @@ impl Survey {
 
     /// Refuses unless each file system has room for the growth of all its images.
     fn refuse_short(&self, plan: &Plan) -> Result<(), Refusal> {
-        let growing = plan.fates.iter().zip(&self.disks).filter_map(|((_, fate), (_, found))| match fate {
-            Fate::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.room)),
+        let growing = plan.actions.iter().zip(&self.disks).filter_map(|((_, action), (_, found))| match action {
+            DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.room)),
             _ => None,
         });
         let mut needed = BTreeMap::<u64, u64>::new();
@@ -315,21 +317,21 @@ impl Survey {
 impl Plan {
     /// The images that are there, and are written.
     pub fn written(&self) -> impl Iterator<Item = &Image> {
-        self.fates
+        self.actions
             .iter()
-            .filter_map(|(_, fate)| if let Fate::Written { image, .. } = fate { Some(image) } else { None })
+            .filter_map(|(_, action)| if let DiskAction::Written { image, .. } = action { Some(image) } else { None })
     }
 
     /// Whether a disk gets a new image.
     pub fn has_new_images(&self) -> bool {
-        self.fates.iter().any(|(_, fate)| matches!(fate, Fate::New { .. }))
+        self.actions.iter().any(|(_, action)| matches!(action, DiskAction::New { .. }))
     }
 
     /// What a dry run prints, a sentence each.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         let paths: Vec<_> = self.written().map(|image| image.path.to_string_lossy()).collect();
-        notes.extend(self.fates.iter().filter_map(|(target, fate)| self.note(target, fate)));
+        notes.extend(self.actions.iter().filter_map(|(target, action)| self.note(target, action)));
         match &self.purpose {
             _ if paths.is_empty() => {}
             Purpose::Restore(site) => notes.push(format!("its present state is first saved as a point at {site}")),
@@ -340,21 +342,25 @@ impl Plan {
 
     /// What is said of the disks that a restore does not set back, although they are not excluded.
     pub fn left_alone(&self) -> Vec<String> {
-        let left = self.fates.iter().filter(|(_, fate)| matches!(fate, Fate::NotWanted | Fate::Gone));
-        left.filter_map(|(target, fate)| self.note(target, fate)).collect()
+        let left = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
+        left.filter_map(|(target, action)| self.note(target, action)).collect()
     }
 
-    fn note(&self, target: &DiskTarget, fate: &Fate) -> Option<String> {
+    fn note(&self, target: &DiskTarget, action: &DiskAction) -> Option<String> {
         let Purpose::Restore(site) = &self.purpose else {
-            return if let Fate::New { path, why, .. } = fate { Some(new_image_note(target, path, why)) } else { None };
+            return if let DiskAction::New { path, why, .. } = action {
+                Some(new_image_note(target, path, why))
+            } else {
+                None
+            };
         };
-        Some(match fate {
-            Fate::Written { image, content, growth } => written_note(image, *content, *growth),
-            Fate::New { path, why, .. } => new_image_note(target, path, why),
-            Fate::Unchanged => format!("its disk {target} has not changed since that point"),
-            Fate::Excluded => format!("its disk {target} is excluded, and stays as it is"),
-            Fate::NotWanted => format!("its disk {target} was added after that point, and stays as it is"),
-            Fate::Gone => {
+        Some(match action {
+            DiskAction::Written { image, content, growth } => written_note(image, *content, *growth),
+            DiskAction::New { path, why, .. } => new_image_note(target, path, why),
+            DiskAction::Unchanged => format!("its disk {target} has not changed since that point"),
+            DiskAction::Excluded => format!("its disk {target} is excluded, and stays as it is"),
+            DiskAction::NotWanted => format!("its disk {target} was added after that point, and stays as it is"),
+            DiskAction::Gone => {
                 format!(
                     "it no longer has that point's disk {target}; `landfall point export` at {site} writes it to a file"
                 )

@@ -26,7 +26,7 @@ pub enum Indexes {
 
 /// Why both sides are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Because {
+pub enum ResyncReason {
     /// An operator asked.
     Asked,
     /// This node has not sent the VM before.
@@ -49,7 +49,7 @@ pub enum Because {
     Diverged,
 }
 
-impl Because {
+impl ResyncReason {
     /// Why, one word.
     pub fn code(self) -> &'static str {
         match self {
@@ -100,21 +100,21 @@ pub fn because(
     new_home: bool,
     listed: bool,
     indexes: Indexes,
-) -> Option<Because> {
+) -> Option<ResyncReason> {
     let Some(newest) = newest else {
-        let because = if listed { Because::Doubted } else { Because::Unfinished };
+        let because = if listed { ResyncReason::Doubted } else { ResyncReason::Unfinished };
         return comparable.then_some(because);
     };
     Some(match acknowledged {
-        _ if asked => Because::Asked,
-        _ if newest.is_part() && indexes == Indexes::Reshaped => Because::Reshaped,
-        None => Because::NewSender,
-        Some(own) if newest.is_part() || (own == newest && indexes == Indexes::Ahead) => Because::OtherParts,
-        Some(own) if own == newest && indexes == Indexes::Reshaped => Because::Reshaped,
-        Some(own) if own.sequence < newest.sequence => Because::SentElsewhere,
-        Some(_) if new_home => Because::NewHome,
-        Some(own) if own == newest => Because::IndexLost,
-        Some(_) => Because::Diverged,
+        _ if asked => ResyncReason::Asked,
+        _ if newest.is_part() && indexes == Indexes::Reshaped => ResyncReason::Reshaped,
+        None => ResyncReason::NewSender,
+        Some(own) if newest.is_part() || (own == newest && indexes == Indexes::Ahead) => ResyncReason::OtherParts,
+        Some(own) if own == newest && indexes == Indexes::Reshaped => ResyncReason::Reshaped,
+        Some(own) if own.sequence < newest.sequence => ResyncReason::SentElsewhere,
+        Some(_) if new_home => ResyncReason::NewHome,
+        Some(own) if own == newest => ResyncReason::IndexLost,
+        Some(_) => ResyncReason::Diverged,
     })
 }
 
@@ -147,22 +147,22 @@ mod tests {
     fn what_is_ordinary_never_waits_and_what_should_not_have_happened_does() {
         let whole = Indexes::Whole;
         let cases = [
-            (true, tip(3, 3), tip(3, 3), whole, Some(Because::Asked), false),
-            (false, None, tip(3, 3), whole, Some(Because::NewSender), false),
-            (false, tip(2, 2), tip(3, 3), whole, Some(Because::SentElsewhere), false),
-            (false, tip(3, 3), tip(3, 3), Indexes::Reshaped, Some(Because::Reshaped), false),
-            (false, tip(3, 3), tip(3, 3), Indexes::Lost, Some(Because::IndexLost), true),
-            (false, tip(3, 3), tip(3, 9), whole, Some(Because::Diverged), true),
-            (false, tip(4, 4), tip(3, 3), whole, Some(Because::Diverged), true),
+            (true, tip(3, 3), tip(3, 3), whole, Some(ResyncReason::Asked), false),
+            (false, None, tip(3, 3), whole, Some(ResyncReason::NewSender), false),
+            (false, tip(2, 2), tip(3, 3), whole, Some(ResyncReason::SentElsewhere), false),
+            (false, tip(3, 3), tip(3, 3), Indexes::Reshaped, Some(ResyncReason::Reshaped), false),
+            (false, tip(3, 3), tip(3, 3), Indexes::Lost, Some(ResyncReason::IndexLost), true),
+            (false, tip(3, 3), tip(3, 9), whole, Some(ResyncReason::Diverged), true),
+            (false, tip(4, 4), tip(3, 3), whole, Some(ResyncReason::Diverged), true),
         ];
         for (asked, own, newest, indexes, expected, waits) in cases {
             let found = because(asked, own, newest, true, false, true, indexes);
             assert_eq!(found, expected);
             assert_eq!(found.unwrap().waits(), waits, "{found:?}");
         }
-        assert_eq!(because(true, tip(3, 3), None, true, false, false, whole), Some(Because::Unfinished));
-        assert_eq!(because(false, tip(3, 3), None, true, false, true, whole), Some(Because::Doubted));
-        assert!(!Because::Doubted.waits(), "nothing can be failed over to meanwhile");
+        assert_eq!(because(true, tip(3, 3), None, true, false, false, whole), Some(ResyncReason::Unfinished));
+        assert_eq!(because(false, tip(3, 3), None, true, false, true, whole), Some(ResyncReason::Doubted));
+        assert!(!ResyncReason::Doubted.waits(), "nothing can be failed over to meanwhile");
         assert_eq!(because(true, tip(3, 3), None, false, false, false, whole), None, "an empty replica is filled");
     }
 
@@ -170,13 +170,13 @@ mod tests {
     fn a_node_that_took_the_replica_over_with_older_files_is_brought_up_at_once() {
         let at_new_home = |own, newest, indexes| because(false, own, newest, true, true, true, indexes).unwrap();
         for (own, newest, indexes, expected) in [
-            (tip(4, 4), tip(3, 3), Indexes::Lost, Because::NewHome),
-            (tip(3, 3), tip(3, 9), Indexes::Lost, Because::NewHome),
+            (tip(4, 4), tip(3, 3), Indexes::Lost, ResyncReason::NewHome),
+            (tip(3, 3), tip(3, 9), Indexes::Lost, ResyncReason::NewHome),
             // The one before took more, which does not count: the index is of that.
-            (tip(3, 3), tip(3, 3), Indexes::Lost, Because::NewHome),
-            (tip(3, 3), tip(3, 3), Indexes::Reshaped, Because::Reshaped),
-            (tip(2, 2), tip(3, 3), Indexes::Lost, Because::SentElsewhere),
-            (None, tip(3, 3), Indexes::Lost, Because::NewSender),
+            (tip(3, 3), tip(3, 3), Indexes::Lost, ResyncReason::NewHome),
+            (tip(3, 3), tip(3, 3), Indexes::Reshaped, ResyncReason::Reshaped),
+            (tip(2, 2), tip(3, 3), Indexes::Lost, ResyncReason::SentElsewhere),
+            (None, tip(3, 3), Indexes::Lost, ResyncReason::NewSender),
         ] {
             let found = at_new_home(own, newest, indexes);
             assert_eq!(found, expected);

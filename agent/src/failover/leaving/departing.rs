@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::there::{There, ask_there};
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::{debt, is_held, last_content, learned, obstacles, wish_for};
-use crate::failover::own_disks::debts;
+use crate::decide::failover::{is_held, last_content, learned, obstacles, pending_start, wish_for};
+use crate::failover::own_disks::pending_starts;
 use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
@@ -86,7 +86,7 @@ impl Failover {
     /// Refuses to wait any longer for a VM whose replication is paused, or that is past its deadline.
     fn refuse_hopeless(&self, vm: VmId) -> Result<(), Refusal> {
         self.senders.refuse_paused(vm)?;
-        debt::overdue(&self.node.state(), vm, debts::now(&self.node)).map_or(Ok(()), Err)
+        pending_start::overdue(&self.node.state(), vm, pending_starts::now(&self.node)).map_or(Ok(()), Err)
     }
 
     /// Takes back a planned failover that cannot end, so that the VM does not stay off. A run takes all its VMs back.
@@ -106,7 +106,7 @@ impl Failover {
             There::Kept(refusal) => Err(refusal),
             // Without a command, a person starts it.
             There::Off if !primary.vm.launch.command.is_empty() => Ok(()),
-            There::Runs | There::Off | There::Untold => debts::settle(&self.node, primary.vm.id).await,
+            There::Runs | There::Off | There::Untold => pending_starts::settle(&self.node, primary.vm.id).await,
             There::Silent => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ use landfall_vm::retired::has_disk;
 use landfall_vm::service::VmRole;
 
 use super::survey::{Objections, Request};
-use crate::decide::failover::own_disks::{Change, Content, Disk, Fate, Purpose};
+use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, Purpose};
 use crate::decide::site::run::moving_in::from_replica;
 use crate::failover::Failover;
 use crate::keep::replicas::unsent;
@@ -135,11 +135,11 @@ impl Failover {
         let mut request = self.homecoming(spec, &old, &disks, &stand_ins).await?;
         request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
         let is_command = request.purpose == Purpose::HomecomingOfCommand;
-        let is_replaced = |(target, fate): &(DiskTarget, Fate)| {
-            matches!(fate, Fate::New { .. }) && old.iter().any(|image| image.target == *target)
+        let is_replaced = |(target, action): &(DiskTarget, DiskAction)| {
+            matches!(action, DiskAction::New { .. }) && old.iter().any(|image| image.target == *target)
         };
         let (mut notes, leaves_images) = match self.plan_disks(request, Volumes::default()).await {
-            Ok(planned) => (planned.plan.notes(), planned.plan.fates.iter().any(is_replaced)),
+            Ok(planned) => (planned.plan.notes(), planned.plan.actions.iter().any(is_replaced)),
             Err(why) if is_command => return Ok(vec![from_replica(&why)]),
             Err(why) => (vec![from_replica(&why)], true),
         };

@@ -7,7 +7,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::room::{self, Reservation};
 
-use crate::decide::failover::own_disks::{Fate, Plan, left_free};
+use crate::decide::failover::own_disks::{DiskAction, Plan, left_free};
 
 /// The room of all images of one plan, until it is dropped.
 #[derive(Default)]
@@ -27,8 +27,8 @@ pub(super) fn allocated_bytes(file: &Path) -> u64 {
 impl Growth {
     pub(super) fn reserve(plan: &Plan) -> Result<Self, Refusal> {
         let mut all = Vec::new();
-        for (_, fate) in &plan.fates {
-            let Fate::Written { image, growth: growth @ 1.., .. } = fate else { continue };
+        for (_, action) in &plan.actions {
+            let DiskAction::Written { image, growth: growth @ 1.., .. } = action else { continue };
             let file = stored_in(&image.path).to_owned();
             let mut reservation = room::reserve(&file, "writing it", 0)?;
             reservation.resize(*growth, left_free(room::balance(&file)?.total)).map_err(|why| {

@@ -6,14 +6,14 @@
 //! - `restore` gives them an older state;
 //! - `needs` says beforehand which room a move takes, and `growth` reserves that of the images;
 //! - `volumes` has the other hosts bar the disks that they can reach;
-//! - `debts` starts a VM again that was stopped for any of this.
+//! - `pending_starts` starts a VM again that was stopped for any of this.
 
 pub(super) mod choice;
-pub(super) mod debts;
 pub(super) mod failback;
 mod growth;
 pub(super) mod moving_in;
 mod needs;
+pub(super) mod pending_starts;
 pub(super) mod restore;
 mod survey;
 pub(super) mod volumes;

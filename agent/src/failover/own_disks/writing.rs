@@ -22,7 +22,9 @@ use super::failback::arriving;
 use super::growth::Growth;
 use super::survey::{Objections, Planned};
 use super::volumes::NOT_WRITABLE;
-use crate::decide::failover::own_disks::{Change, Fate, Plan, new_image_note, none_on, refuse_new_image, unusable};
+use crate::decide::failover::own_disks::{
+    Change, DiskAction, Plan, new_image_note, none_on, refuse_new_image, unusable,
+};
 use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::Wanted;
 use crate::failover::{Failover, RETRY_PAUSE};
@@ -129,8 +131,8 @@ fn own_disks(old: &OldImages, plan: &Plan) -> OwnDisks {
 
 /// Blocks.
 fn make_new_images(old: &mut OldImages, plan: &Plan) -> Result<(), Refusal> {
-    for (target, fate) in &plan.fates {
-        if let Fate::New { path, bytes, why } = fate {
+    for (target, action) in &plan.actions {
+        if let DiskAction::New { path, bytes, why } = action {
             old.replace(&DiskSpec { target: target.clone(), bytes: *bytes }, path.clone(), why.clone())?;
         }
     }
@@ -194,8 +196,8 @@ impl Failover {
             source = blocking(move || make_new_images(&mut source.old, &planned.plan).map(|()| source)).await?;
             (source, planned) = self.plan_home(replica, source, Objections::new(), planned.volumes).await?;
         }
-        if let Some((_, Fate::New { why, .. })) =
-            planned.plan.fates.iter().find(|(_, fate)| matches!(fate, Fate::New { .. }))
+        if let Some((_, DiskAction::New { why, .. })) =
+            planned.plan.actions.iter().find(|(_, action)| matches!(action, DiskAction::New { .. }))
         {
             return Err(unusable(why.clone()).into());
         }

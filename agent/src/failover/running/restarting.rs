@@ -9,10 +9,10 @@ use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
 use super::runs::{Wanted, silent};
-use crate::decide::failover::debt;
+use crate::decide::failover::pending_start;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::Failover;
-use crate::failover::own_disks::debts;
+use crate::failover::own_disks::pending_starts;
 
 /// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
 const LAST_POINT_TRIES: u32 = 3;
@@ -80,7 +80,7 @@ impl Failover {
             // With a fault it would be off for as long as that lasts.
             sender.reading.0.left_out.or(sender.fault.or_else(|| self.senders.backlog(vm)).filter(|_| runs))
         });
-        let overdue = debt::overdue(&self.node.state(), vm, debts::now(&self.node));
+        let overdue = pending_start::overdue(&self.node.state(), vm, pending_starts::now(&self.node));
         if let Some(obstacle) = overdue.or(unsent).or(self.obstacle_to_stop(&run.replica.vm).await?) {
             return Ok(Some(obstacle));
         }

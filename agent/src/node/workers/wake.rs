@@ -102,7 +102,7 @@ pub(super) struct Woken {
 impl Waker {
     pub fn new(node: &Node, name: &'static str, wake: Wake) -> Self {
         let timer = match wake.trigger {
-            Trigger::Tick => Timer::Ticks(node.rhythm(wake.interval)),
+            Trigger::Tick => Timer::Ticks(node.interval(wake.interval)),
             Trigger::Pause => Timer::Pauses { is_first: true },
             Trigger::Commit => Timer::Changes(Changes::at(node, wake.interval).without_reports()),
             Trigger::Change => Timer::Changes(Changes::at(node, wake.interval)),

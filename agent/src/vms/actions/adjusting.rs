@@ -5,32 +5,32 @@ use landfall_proto::{Class, Refusal};
 
 use super::pausing::{record_event, sent_from_here};
 use crate::node::levels::check_frequency;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_set::VmSet;
 
 /// Changes the interval, points or limit of a VM. The other side is asked first, so that its refusal changes nothing
 /// here. If the local change then fails, repeating the command completes it.
-pub async fn set(parts: &Parts, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
+pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
         return Err(Refusal::new(Class::Usage, "nothing_to_set", "no option to change is given")
             .field("limit")
             .remedy("give --limit, --frequency, --recovery-points, --order or --port"));
     }
-    let id = sent_from_here(parts, vm).await?;
-    let state = parts.node.state();
+    let id = sent_from_here(context, vm).await?;
+    let state = context.node.state();
     let primary = state.primaries.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
-    check_frequency(&parts.node, &primary.to, frequency)?;
+    check_frequency(&context.node, &primary.to, frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
     if (frequency, points) != (primary.frequency, primary.recovery_points) {
-        parts.senders.place(&primary.to, &primary.vm, frequency, points).await?;
+        context.senders.place(&primary.to, &primary.vm, frequency, points).await?;
     }
     let recovery_points = recovery_points.map(|points| points.get());
     let command = Command::Adjust { vm: id, frequency: frequency_seconds, recovery_points, limit };
-    parts.node.proposer.commit(command).await?;
-    record_event(parts, id, "replication_changed", "has new replication options");
-    show(parts, &id.into()).await
+    context.node.proposer.commit(command).await?;
+    record_event(context, id, "replication_changed", "has new replication options");
+    show(context, &id.into()).await
 }

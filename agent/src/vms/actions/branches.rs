@@ -16,7 +16,7 @@ use super::exports::{self, ENDLESS};
 use super::points::{self, resolve_any};
 use crate::node::answers::mismatched;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::history;
 
 /// How long a node may take to check a branch: it asks its VM service who uses the images.
@@ -29,45 +29,49 @@ pub(super) struct Kept {
     status: BranchStatus,
 }
 
-async fn find(parts: &Parts, vm: VmId, branch: &str) -> Result<Kept, Refusal> {
+async fn find(context: &AgentContext, vm: VmId, branch: &str) -> Result<Kept, Refusal> {
     let id = named(Some(branch))?;
-    let status = history::branches(parts, vm).await.into_iter().find(|kept| kept.branch == id.to_string());
+    let status = history::branches(context, vm).await.into_iter().find(|kept| kept.branch == id.to_string());
     let status = status.ok_or_else(|| unknown(id))?;
-    let member = parts.node.state().member_named(&status.node).ok_or_else(|| unknown(id))?.id;
+    let member = context.node.state().member_named(&status.node).ok_or_else(|| unknown(id))?.id;
     Ok(Kept { id, member, status })
 }
 
 /// Writes the disks of a branch as raw images on its node.
-pub async fn export(parts: &Parts, vm: &VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
-    let vm = resolve_any(parts, vm).await?;
-    let Kept { id, member, status } = find(parts, vm, &request.branch).await?;
+pub async fn export(context: &AgentContext, vm: &VmSelector, request: BranchExport) -> Result<BranchExported, Refusal> {
+    let vm = resolve_any(context, vm).await?;
+    let Kept { id, member, status } = find(context, vm, &request.branch).await?;
     let BranchExport { dir, wait_seconds, .. } = request;
-    let write = |parts: Parts| async move {
-        if member == parts.node.me {
-            return parts.replicas.export_branch(vm, id, dir).await;
+    let write = |context: AgentContext| async move {
+        if member == context.node.me {
+            return context.replicas.export_branch(vm, id, dir).await;
         }
         let asked = question::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
-        match asked.ask_member(&parts.node, member, ENDLESS, "node_unreachable").await? {
+        match asked.ask_member(&context.node, member, ENDLESS, "node_unreachable").await? {
             MemberAnswer::Notes(_, files) => Ok(files),
             _ => Err(mismatched("the host with the branch")),
         }
     };
-    let files = exports::outcome(parts, vm, wait_seconds, write).await?;
+    let files = exports::outcome(context, vm, wait_seconds, write).await?;
     Ok(BranchExported { branch: status.branch, node: status.node, files: files.into_iter().map(Into::into).collect() })
 }
 
 /// The branch that a test or an unplanned failover names. The request gets the point that the branch is based on.
-pub(super) async fn choose(parts: &Parts, vm: VmId, request: &mut FailoverRequest) -> Result<Option<Kept>, Refusal> {
+pub(super) async fn choose(
+    context: &AgentContext,
+    vm: VmId,
+    request: &mut FailoverRequest,
+) -> Result<Option<Kept>, Refusal> {
     let starts = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     let Some(branch) = request.branch.as_deref().filter(|_| starts) else { return Ok(None) };
     if let Some(point) = request.point {
         return Err(Refusal::invalid("point", &point.to_string(), "give --point or --branch, not both"));
     }
-    let kept = find(parts, vm, branch).await?;
+    let kept = find(context, vm, branch).await?;
     // Images that are whole by themselves need a point only for the names of their disks.
-    let newest = async { Ok::<_, Refusal>(points::list(parts, &vm.into()).await?.pop().map(|point| point.point)) };
+    let newest = async { Ok::<_, Refusal>(points::list(context, &vm.into()).await?.pop().map(|point| point.point)) };
     request.point = match kept.status.point {
-        None if parts.node.state().has_vm_itself(vm) => newest.await?,
+        None if context.node.state().has_vm_itself(vm) => newest.await?,
         base => base,
     };
     Ok(Some(kept))
@@ -97,11 +101,11 @@ impl Kept {
     }
 
     /// Has its node begin the test or failover `run` with it.
-    pub(super) async fn begin(&self, parts: &Parts, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
-        if self.member == parts.node.me {
-            return parts.replicas.begin_from(vm, self.id, run).await;
+    pub(super) async fn begin(&self, context: &AgentContext, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
+        if self.member == context.node.me {
+            return context.replicas.begin_from(vm, self.id, run).await;
         }
         let asked = question::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
-        asked.ask_member(&parts.node, self.member, BEGIN_DEADLINE, "node_unreachable").await.map(drop)
+        asked.ask_member(&context.node, self.member, BEGIN_DEADLINE, "node_unreachable").await.map(drop)
     }
 }

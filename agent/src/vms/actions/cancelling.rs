@@ -6,13 +6,13 @@ use landfall_store::State;
 
 use crate::decide::vms::failed_over::back_or_lost;
 use crate::decide::vms::verb::no_failover;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{figures, name};
 use landfall_api::shapes::failover::FailoverPlan;
 
 /// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers.
 pub(crate) async fn prepare(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     force: bool,
@@ -29,7 +29,7 @@ pub(crate) async fn prepare(
     }
     let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover(vm))?;
     let node = name(state, promotion.holder);
-    let answers = figures(parts, promotion.holder, vm).await.is_some();
+    let answers = figures(context, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
         plan.steps.push("stop the VM, keep what it wrote as a branch for a week, and continue replication".to_owned());

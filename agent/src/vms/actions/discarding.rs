@@ -7,7 +7,7 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use landfall_api::shapes::failover::FailoverPlan;
 
@@ -18,14 +18,14 @@ const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// What would be removed, and where.
 pub(crate) async fn prepare(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     branch: Option<&str>,
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(parts, vm, id).await?;
-    plan.node = Some(name(&parts.node.state(), keeper));
+    let keeper = keeper(context, vm, id).await?;
+    plan.node = Some(name(&context.node.state(), keeper));
     plan.steps.push(format!(
         "remove branch {id} with everything that was written in it; there is no other copy of this data"
     ));
@@ -33,10 +33,10 @@ pub(crate) async fn prepare(
 }
 
 /// Removes a branch.
-pub(crate) async fn discard(parts: &Parts, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
+pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = named(branch)?;
-    let keeper = keeper(parts, vm, id).await?;
-    if ask(parts, keeper, vm, id, false).await? {
+    let keeper = keeper(context, vm, id).await?;
+    if ask(context, keeper, vm, id, false).await? {
         return Ok(());
     }
     Err(unknown(id))
@@ -55,10 +55,10 @@ pub(super) fn unknown(id: PromotionId) -> Refusal {
 }
 
 /// The node that keeps it.
-async fn keeper(parts: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
-    let state = parts.node.state();
+async fn keeper(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<MemberId, Refusal> {
+    let state = context.node.state();
     for member in state.members.values().filter(|member| !member.witness) {
-        if ask(parts, member.id, vm, id, true).await.unwrap_or(false) {
+        if ask(context, member.id, vm, id, true).await.unwrap_or(false) {
             return Ok(member.id);
         }
     }
@@ -66,12 +66,12 @@ async fn keeper(parts: &Parts, vm: VmId, id: PromotionId) -> Result<MemberId, Re
 }
 
 /// Whether a node has removed the branch; with `look`, only whether it has it.
-async fn ask(parts: &Parts, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
-    if member == parts.node.me {
-        return parts.replicas.drop_branch(vm, id, look).await;
+async fn ask(context: &AgentContext, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
+    if member == context.node.me {
+        return context.replicas.drop_branch(vm, id, look).await;
     }
     let deadline = if look { CHECK_DEADLINE } else { REMOVE_DEADLINE };
-    match question::drop_branch(vm, id, look).ask_member(&parts.node, member, deadline, "node_unreachable").await {
+    match question::drop_branch(vm, id, look).ask_member(&context.node, member, deadline, "node_unreachable").await {
         Err(refusal) if refusal.class == Class::NotFound => Ok(false),
         answer => answer.map(|()| true),
     }

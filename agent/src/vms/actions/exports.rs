@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::points::resolve_any;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// The deadline of a call that has none. The other host ends work that stalls, and a dead host ends the connection.
 pub(super) const ENDLESS: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -24,14 +24,14 @@ const LIST_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Waits for `work`, which goes on if `wait` ends first.
 pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refusal>> + Send + 'static>(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     wait: Option<WaitSeconds>,
-    work: impl FnOnce(Parts) -> F,
+    work: impl FnOnce(AgentContext) -> F,
 ) -> Result<T, Refusal> {
     let (done, outcome) = oneshot::channel();
-    let work = work(parts.clone());
-    parts.node.tasks.spawn(async move { drop(done.send(work.await)) });
+    let work = work(context.clone());
+    context.node.tasks.spawn(async move { drop(done.send(work.await)) });
     let remedy = format!("`landfall vm exports {vm}` shows the progress, and stops it with --stop");
     let outcome = match wait {
         Some(wait) => {
@@ -51,9 +51,9 @@ pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refu
 }
 
 /// The exports and seeds of a VM on all hosts of this site. With `stops`, they are stopped.
-pub async fn list(parts: &Parts, vm: &VmSelector, stops: bool) -> Result<VmExports, Refusal> {
-    let node = &parts.node;
-    let vm = resolve_any(parts, vm).await?;
+pub async fn list(context: &AgentContext, vm: &VmSelector, stops: bool) -> Result<VmExports, Refusal> {
+    let node = &context.node;
+    let vm = resolve_any(context, vm).await?;
     let of = |member: MemberId| async move {
         if member == node.me {
             return Some(if stops { node.exports.stop(vm) } else { node.exports.figures(vm) });

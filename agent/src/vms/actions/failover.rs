@@ -23,7 +23,7 @@ use super::proofs::START_FIRST_SECONDS;
 use crate::decide::vms::verb::{self, Choice, no_replica};
 use crate::failover::running::rehearsal;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest, resolve};
 use crate::vms::status::failover_status::with_next_step;
@@ -65,58 +65,62 @@ impl Prepared {
 }
 
 /// One verb.
-pub async fn verb(parts: &Parts, vm: &VmSelector, mut request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-    let id = resolve(&parts.node, vm).await?;
-    let branch = branches::choose(parts, id, &mut request).await?;
+pub async fn verb(
+    context: &AgentContext,
+    vm: &VmSelector,
+    mut request: FailoverRequest,
+) -> Result<FailoverAnswer, Refusal> {
+    let id = resolve(&context.node, vm).await?;
+    let branch = branches::choose(context, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
-        request.point = held_point(parts, id, request.action, request.force).await;
+        request.point = held_point(context, id, request.action, request.force).await;
     }
-    let mut prepared = prepare(parts, id, &request).await;
+    let mut prepared = prepare(context, id, &request).await;
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.step());
-        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&parts.node.state(), id)).err());
+        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&context.node.state(), id)).err());
     }
     if request.dry_run {
         let Prepared { mut plan, blockers, .. } = prepared;
         for blocker in blockers {
-            plan.blockers.push(advised(parts, id, request.action, blocker).await.into());
+            plan.blockers.push(advised(context, id, request.action, blocker).await.into());
         }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    match carry_out(parts, id, &request, prepared, branch).await {
-        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(parts, id).await))),
-        Err(refusal) => Err(advised(parts, id, request.action, refusal).await),
+    match carry_out(context, id, &request, prepared, branch).await {
+        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(context, id).await))),
+        Err(refusal) => Err(advised(context, id, request.action, refusal).await),
     }
 }
 
 /// The newest point, which its holder keeps for this failover, if the primary may send meanwhile. `None` also if the
 /// holder is silent, busy or of an older version: the failover then takes what is listed.
-pub(crate) async fn held_point(parts: &Parts, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
+pub(crate) async fn held_point(context: &AgentContext, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
     let is_sent_to = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
-    let state = parts.node.state();
+    let state = context.node.state();
     let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.makes_own_points(vm));
     let holder = state.replicas.get(&vm).filter(|_| is_sent_to && is_receiving)?.holder;
-    if holder == parts.node.me {
-        return timeout(CHOOSE_DEADLINE, parts.replicas.choose_newest(vm)).await.ok()?.ok();
+    if holder == context.node.me {
+        return timeout(CHOOSE_DEADLINE, context.replicas.choose_newest(vm)).await.ok()?.ok();
     }
-    match question::member(MemberRequest::Choose(vm)).answer_of(&parts.node, holder, CHOOSE_DEADLINE).await? {
+    match question::member(MemberRequest::Choose(vm)).answer_of(&context.node, holder, CHOOSE_DEADLINE).await? {
         MemberAnswer::Chosen(sequence) => Some(sequence),
         _ => None,
     }
 }
 
 /// The refusal of a verb at the wrong site, or of the wrong kind, gets the VM's next step as its remedy.
-async fn advised(parts: &Parts, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
-    if !verb::is_misplaced(&parts.node.state().vm(vm), action, &refusal) {
+async fn advised(context: &AgentContext, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
+    if !verb::is_misplaced(&context.node.state().vm(vm), action, &refusal) {
         return refusal;
     }
-    let Some(remedy) = if_down(parts, vm).await else { return refusal };
+    let Some(remedy) = if_down(context, vm).await else { return refusal };
     let otherwise = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
     refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
 }
 
 async fn carry_out(
-    parts: &Parts,
+    context: &AgentContext,
     id: VmId,
     request: &FailoverRequest,
     prepared: Prepared,
@@ -125,31 +129,31 @@ async fn carry_out(
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
-    let discards = request.action == FailoverAction::Cancel && parts.node.state().vm(id).is_failed_over();
+    let discards = request.action == FailoverAction::Cancel && context.node.state().vm(id).is_failed_over();
     confirm(request, &prepared.plan.name, discards)?;
     if request.action == FailoverAction::Discard {
-        return super::discarding::discard(parts, id, request.branch.as_deref()).await;
+        return super::discarding::discard(context, id, request.branch.as_deref()).await;
     }
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(parts, id, member, point, request).await?;
+        sound::prove(context, id, member, point, request).await?;
     }
     // Read the state again: the verification may have moved the replica to another node.
-    let state = parts.node.state();
+    let state = context.node.state();
     let (step, instead) = history::step(&state, id, request.action, &prepared)?;
     if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
     {
         branch.refuse_elsewhere(id, prepared.node(&state, id))?;
-        branch.begin(parts, id, *run).await?;
+        branch.begin(context, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
-        super::resolving::ask_to_give_up(parts, &state, id).await?;
+        super::resolving::ask_to_give_up(context, &state, id).await?;
     }
     let plain = Command::Failover { vm: id, step: Box::new(step.clone()) };
-    parts.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
+    context.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
     let message = format!("{}: {}", prepared.plan.name, said(request.action));
-    parts.node.events.record(Happening::info("failover", message).vm(id).node(&parts.node.name));
+    context.node.events.record(Happening::info("failover", message).vm(id).node(&context.node.name));
     if let Some(wait) = request.wait_seconds {
-        effect::wait(parts, id, &step, wait).await?;
+        effect::wait(context, id, &step, wait).await?;
     }
     Ok(())
 }
@@ -197,7 +201,7 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
 }
 
 /// A plan with nothing in it yet.
-fn blank(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
+fn blank(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
     let plan = FailoverPlan {
         uuid: vm,
         name: state.vm(vm).spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
@@ -214,7 +218,7 @@ fn blank(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> P
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    let choice = Choice::new(PromotionId(parts.node.outside.random.u128()), request.keep, request.force);
+    let choice = Choice::new(PromotionId(context.node.outside.random.u128()), request.keep, request.force);
     Prepared {
         plan,
         blockers: Vec::new(),
@@ -227,9 +231,9 @@ fn blank(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest) -> P
 }
 
 /// Checks everything that a verb depends on.
-async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared {
-    let state = parts.node.state();
-    let mut prepared = blank(parts, &state, vm, request);
+async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Prepared {
+    let state = context.node.state();
+    let mut prepared = blank(context, &state, vm, request);
     let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if request.point.is_some() && !choosing {
         let remedy = "give --point only for a test or an unplanned failover";
@@ -237,33 +241,33 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
     }
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
-            prepare_replica(parts, &state, vm, request, &mut prepared).await;
+            prepare_replica(context, &state, vm, request, &mut prepared).await;
             let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
-                primary::ask(parts, &state, replica, request.force, &mut prepared).await;
+                primary::ask(context, &state, replica, request.force, &mut prepared).await;
                 prepared.choice.if_died.take_if(|_| state.level < Level(4));
             }
         }
         FailoverAction::Planned => {
             let Prepared { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
-            planned::prepare_there(parts, &state, vm, plan, blockers).await;
+            planned::prepare_there(context, &state, vm, plan, blockers).await;
             if request.dry_run && blockers.is_empty() {
-                plan.warnings.extend(rehearsal::there(&parts.node, &state, vm).await);
+                plan.warnings.extend(rehearsal::there(&context.node, &state, vm).await);
             }
         }
         FailoverAction::Reverse => {
-            super::resolving::prepare_reverse(parts, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
+            super::resolving::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
         FailoverAction::Resolve if verb::resolves_the_right(&state.vm(vm)) => {
-            super::rights::prepare(parts, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
+            super::rights::prepare(context, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
-            let blocked = super::resolving::prepare(parts, &state, vm, request, &mut prepared.plan).await;
+            let blocked = super::resolving::prepare(context, &state, vm, request, &mut prepared.plan).await;
             prepared.blockers.extend(blocked.err());
         }
         FailoverAction::Discard => {
-            let gone = super::discarding::prepare(parts, vm, request.branch.as_deref(), &mut prepared.plan);
+            let gone = super::discarding::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
             prepared.blockers.extend(gone.await.err());
         }
         FailoverAction::StopTest => {
@@ -273,7 +277,7 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
             prepared.plan.steps.push("remove the other recovery points from before the failover".to_owned());
         }
         FailoverAction::Cancel => {
-            let blocked = super::cancelling::prepare(parts, &state, vm, request.force, &mut prepared.plan).await;
+            let blocked = super::cancelling::prepare(context, &state, vm, request.force, &mut prepared.plan).await;
             prepared.blockers.extend(blocked.err());
         }
     }
@@ -288,10 +292,16 @@ async fn prepare(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Prepared
     prepared
 }
 
-async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &FailoverRequest, prepared: &mut Prepared) {
-    prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(parts, vm, request.point)).await.err());
+async fn prepare_replica(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    request: &FailoverRequest,
+    prepared: &mut Prepared,
+) {
+    prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(context, vm, request.point)).await.err());
     if history::is_meant(state, vm, request) {
-        let blocked = history::prepare(parts, state, vm, request, prepared).await;
+        let blocked = history::prepare(context, state, vm, request, prepared).await;
         return prepared.blockers.extend(blocked.err());
     }
     let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
@@ -304,11 +314,11 @@ async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &Failo
     prepared.blockers.extend(at_rest(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
         if request.dry_run {
-            prepared.plan.warnings.extend(rehearsal::here(&parts.node, replica).await);
+            prepared.plan.warnings.extend(rehearsal::here(&context.node, replica).await);
         }
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
-    match release::holder_of(parts, state, replica).await {
+    match release::holder_of(context, state, replica).await {
         Ok(holder) => {
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
@@ -316,10 +326,10 @@ async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &Failo
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
-                    choose(parts, replica, &holder.points, point, prepared).await;
+                    choose(context, replica, &holder.points, point, prepared).await;
                     prepared.is_recovery |= newest(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
-                        sound::plan(parts, state, replica, &holder, point, request, prepared).await;
+                        sound::plan(context, state, replica, &holder, point, request, prepared).await;
                     } else {
                         judge(state, replica, point, request, prepared);
                     }
@@ -332,28 +342,28 @@ async fn prepare_replica(parts: &Parts, state: &State, vm: VmId, request: &Failo
 }
 
 /// All that stands in the way of a verb.
-pub(crate) async fn blockers(parts: &Parts, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
-    Box::pin(prepare(parts, vm, request)).await.blockers
+pub(crate) async fn blockers(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
+    Box::pin(prepare(context, vm, request)).await.blockers
 }
 
 /// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already, and
 /// what is committed in its place for a VM that is at this site.
 pub(crate) async fn step_of_run(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     request: &FailoverRequest,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
-    let state = parts.node.state();
-    let mut prepared = blank(parts, &state, vm, request);
-    prepare_replica(parts, &state, vm, request, &mut prepared).await;
+    let state = context.node.state();
+    let mut prepared = blank(context, &state, vm, request);
+    prepare_replica(context, &state, vm, request, &mut prepared).await;
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
     if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(parts, vm, member, point, request).await?;
+        sound::prove(context, vm, member, point, request).await?;
     }
-    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(parts, site, &mut prepared));
-    history::step(&parts.node.state(), vm, request.action, &prepared)
+    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(context, site, &mut prepared));
+    history::step(&context.node.state(), vm, request.action, &prepared)
 }
 
 /// Decides what must happen before the chosen point runs. The point has no known damage.

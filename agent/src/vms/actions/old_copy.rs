@@ -10,7 +10,7 @@ use landfall_store::state::NO_PRIMARY;
 use tokio::time::{Instant, sleep};
 
 use crate::node::{Node, peers, question};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How long the other site may take to bar an old copy that is off, and to give up its right to run it.
 const YIELD_DEADLINE: Duration = Duration::from_secs(10);
@@ -34,13 +34,13 @@ impl Prospect {
 }
 
 /// Has `to` make the replica of an adopted `vm` of its old copy. `None` if that site has no old copy.
-pub(super) async fn take_as_replica(parts: &Parts, vm: VmId, to: &Fqdn) -> Result<Option<Location>, Refusal> {
-    let state = parts.node.state();
+pub(super) async fn take_as_replica(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<Option<Location>, Refusal> {
+    let state = context.node.state();
     let Some(old) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
-    let Prospect { has_old_copy, blockers } = once_yielded(|| ask_to_keep(&parts.node, vm, &old)).await?;
+    let Prospect { has_old_copy, blockers } = once_yielded(|| ask_to_keep(&context.node, vm, &old)).await?;
     match blockers.into_iter().next() {
         _ if !has_old_copy => Ok(None),
-        None => parts.senders.locate_at(to, vm).await.map(Some),
+        None => context.senders.locate_at(to, vm).await.map(Some),
         Some(blocker) => Err(with_remedy(blocker, vm, to)),
     }
 }

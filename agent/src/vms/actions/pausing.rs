@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal};
 use crate::node::peers;
 use crate::node::question;
 use crate::node::targets::control_target;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{committed_names, name, resolve};
 use crate::vms::status::show;
 use landfall_api::events::Happening;
@@ -19,45 +19,45 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Pauses a VM at this side.
-pub async fn pause(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(parts, vm).await?;
-    parts.node.proposer.commit(Command::Pause(id)).await?;
-    record_event(parts, id, "replication_paused", "is paused on this side");
-    show(parts, &id.into()).await
+pub async fn pause(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(context, vm).await?;
+    context.node.proposer.commit(Command::Pause(id)).await?;
+    record_event(context, id, "replication_paused", "is paused on this side");
+    show(context, &id.into()).await
 }
 
 /// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
 /// that wait.
-pub async fn resume(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(parts, vm).await?;
-    let node = &parts.node;
+pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = replicated(context, vm).await?;
+    let node = &context.node;
     node.proposer.commit(Command::Resume(id)).await?;
-    record_event(parts, id, "replication_resumed", "is resumed on this side");
+    record_event(context, id, "replication_resumed", "is resumed on this side");
     let state = node.state();
     if let Some(primary) = state.replicas.get(&id).map(|replica| replica.primary.clone()) {
         let (tasks, node) = (node.tasks.clone(), node.clone());
         tasks.spawn(async move { peers::announce_moved(&node, &state, &primary, question::resumed(id)).await });
     }
-    show(parts, &id.into()).await
+    show(context, &id.into()).await
 }
 
 /// Has the sender compare both sides before it sends anything more.
-pub async fn resync(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(parts, vm).await?;
-    parts.node.proposer.commit(Command::Resync(id)).await?;
-    record_event(parts, id, "resync_asked", "will be compared with its replica");
-    show(parts, &id.into()).await
+pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(context, vm).await?;
+    context.node.proposer.commit(Command::Resync(id)).await?;
+    record_event(context, id, "resync_asked", "will be compared with its replica");
+    show(context, &id.into()).await
 }
 
 /// Has the sender count from zero.
-pub async fn reset_statistics(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sent_from_here(parts, vm).await?;
-    let (node, state) = (&parts.node, parts.node.state());
+pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let id = sent_from_here(context, vm).await?;
+    let (node, state) = (&context.node, context.node.state());
     let sender = state.primaries.get(&id).and_then(|primary| primary.sender);
     let sender = sender
         .ok_or_else(|| Refusal::new(Class::Failed, "no_sender", "no host of this site sends the VM now").field("vm"))?;
     if sender == node.me {
-        parts.senders.reset_statistics(id)?;
+        context.senders.reset_statistics(id)?;
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
         question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
@@ -66,20 +66,20 @@ pub async fn reset_statistics(parts: &Parts, vm: &VmSelector) -> Result<VmDetail
                 .remedy("`landfall node list` shows its state")
         })??;
     }
-    record_event(parts, id, "statistics_reset", "has new statistics, which start at zero");
-    show(parts, &id.into()).await
+    record_event(context, id, "statistics_reset", "has new statistics, which start at zero");
+    show(context, &id.into()).await
 }
 
-pub(crate) fn record_event(parts: &Parts, vm: VmId, kind: &'static str, what: &str) {
-    let node = &parts.node;
+pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str, what: &str) {
+    let node = &context.node;
     let named = committed_names(&node.state()).remove(&vm).unwrap_or_default();
     node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));
 }
 
 /// The VM, which is replicated at either side.
-async fn replicated(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    let id = resolve(&parts.node, vm).await?;
-    let state = parts.node.state();
+async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = resolve(&context.node, vm).await?;
+    let state = context.node.state();
     if state.primaries.contains(&id) || state.replicas.contains(&id) {
         return Ok(id);
     }
@@ -89,9 +89,9 @@ async fn replicated(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
 }
 
 /// The VM, which must be a primary of this cluster.
-pub(crate) async fn sent_from_here(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    let id = replicated(parts, vm).await?;
-    match parts.node.state().replicas.get(&id) {
+pub(crate) async fn sent_from_here(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let id = replicated(context, vm).await?;
+    match context.node.state().replicas.get(&id) {
         None => Ok(id),
         Some(replica) => Err(Refusal::new(Class::Refused, "is_replica_here", format!("{vm} is a replica here"))
             .field("vm")

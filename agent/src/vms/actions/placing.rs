@@ -12,7 +12,7 @@ use landfall_proto::message::control::LocalImage;
 use landfall_proto::model::VmSpec;
 use tokio::time::Instant;
 
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::shapes::vm::{PassedOver, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
 
@@ -46,7 +46,7 @@ fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
 
 /// Finds a node for the replica of `vm`, whose images are `images`.
 pub(crate) async fn place(
-    parts: &Parts,
+    context: &AgentContext,
     request: &VmEnable,
     vm: &VmSpec,
     images: &[LocalImage],
@@ -54,12 +54,12 @@ pub(crate) async fn place(
     let patience = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
     let gives_up_at = Instant::now() + patience;
     loop {
-        let silent = match ask(parts, request, vm, images).await {
+        let silent = match ask(context, request, vm, images).await {
             Err(silent) if silent.code == "broker_unreachable" => silent,
             answer => return answer,
         };
         // The broker answers only once the VM service has registered the replica, which takes long on an overloaded host.
-        let Some(at) = located(parts, request, vm).await else { return Err(silent) };
+        let Some(at) = located(context, request, vm).await else { return Err(silent) };
         if Instant::now() >= gives_up_at {
             let (to, host) = (&request.to, at.node);
             let message = format!("{to} answers, but the VM service of {host} has not registered the replica in time");
@@ -70,29 +70,34 @@ pub(crate) async fn place(
 }
 
 /// Where the other site has placed the replica of `vm`, if it says so.
-async fn located(parts: &Parts, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
-    let agents = parts.node.state().peers.get(&request.to)?.list.dialled().collect();
-    let broker = BrokerClient::new(parts.node.calls.clone(), request.to.clone(), agents);
+async fn located(context: &AgentContext, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
+    let agents = context.node.state().peers.get(&request.to)?.list.dialled().collect();
+    let broker = BrokerClient::new(context.node.calls.clone(), request.to.clone(), agents);
     broker.locate_newest(vm.id, LOCATE_DEADLINE).await.ok()
 }
 
-async fn ask(parts: &Parts, request: &VmEnable, vm: &VmSpec, images: &[LocalImage]) -> Result<Location, Refusal> {
+async fn ask(
+    context: &AgentContext,
+    request: &VmEnable,
+    vm: &VmSpec,
+    images: &[LocalImage],
+) -> Result<Location, Refusal> {
     let VmEnable { to, frequency_seconds: frequency, recovery_points, take_over, .. } = request;
     let recovery_points = recovery_points.get();
     if *take_over {
-        return parts.senders.take_over(to, vm, *frequency, recovery_points).await;
+        return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
-    let state = parts.node.state();
+    let state = context.node.state();
     let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= SAYS_IMAGES);
     let (Some(peer), Some(allocated)) = (peer, allocated(vm, images)) else {
-        return parts.senders.place(to, vm, *frequency, recovery_points).await;
+        return context.senders.place(to, vm, *frequency, recovery_points).await;
     };
-    let broker = BrokerClient::new(parts.node.calls.clone(), to.clone(), peer.list.dialled().collect());
+    let broker = BrokerClient::new(context.node.calls.clone(), to.clone(), peer.list.dialled().collect());
     let (frequency, lineage) = (*frequency, state.lineage_for(vm.id, to));
     let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
     let (at, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
     let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-    parts.placements.record(&state, vm.id, reasons);
+    context.placements.record(&state, vm.id, reasons);
     Ok(at)
 }
 

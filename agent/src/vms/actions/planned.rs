@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::node::{notes, question, sightings};
 use crate::send::left_out;
 use crate::send::outdated::OLDER_DISKS;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use crate::vms::status::reports::if_down;
 use landfall_api::shapes::failover::FailoverPlan;
@@ -65,16 +65,16 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
 
 /// What stands in the way at the VM's node and at the other cluster, as long as the VM runs here.
 pub(crate) async fn prepare_there(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let node = &parts.node;
+    let node = &context.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
     if let Some(sender) = primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) != Some(&true)) {
-        let remedy = if_down(parts, vm).await.unwrap_or_default();
+        let remedy = if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
             "{} has the VM and does not answer: the failover waits for that host; {remedy}",
             name(state, sender)
@@ -82,7 +82,7 @@ pub(crate) async fn prepare_there(
     }
     let (notes, figures, there, silence) = tokio::join!(
         sender_notes(node, primary),
-        sender_figures(parts, primary),
+        sender_figures(context, primary),
         ask_there(node, state, primary),
         sightings::silence(node)
     );
@@ -110,10 +110,10 @@ pub(crate) async fn prepare_there(
 }
 
 /// What the VM's node knows as its sender, if that node answers.
-async fn sender_figures(parts: &Parts, primary: &Primary) -> Option<SenderFigures> {
-    let (node, vm) = (&parts.node, primary.vm.id);
+async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
+    let (node, vm) = (&context.node, primary.vm.id);
     match primary.sender.filter(|sender| crate::node::sight::live(node).get(sender) == Some(&true))? {
-        sender if sender == node.me => parts.senders.figures(vm),
+        sender if sender == node.me => context.senders.figures(vm),
         sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender,
     }
 }

@@ -11,7 +11,7 @@ use super::exports::{self, ENDLESS};
 use crate::decide::keep::dating::name_of;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copies, name, newest, resolve};
 use crate::vms::status::history;
@@ -24,29 +24,29 @@ use landfall_api::shapes::vm::VmSelector;
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// The recovery points of a VM, oldest first.
-pub async fn list(parts: &Parts, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-    let id = resolve_any(parts, vm).await?;
-    if !parts.node.state().replicas.contains(&id) {
-        return list_former(parts, id).await;
+pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
+    let id = resolve_any(context, vm).await?;
+    if !context.node.state().replicas.contains(&id) {
+        return list_former(context, id).await;
     }
-    let (id, member, holder) = points_of(parts, &id.into(), None).await?;
+    let (id, member, holder) = points_of(context, &id.into(), None).await?;
     match &holder.fault {
         // With a fault, an empty list would mislead: the points exist, or existed.
         Some(fault) if holder.points.is_empty() => Err(Refusal::new(Class::Failed, "replica_unusable", fault.clone())
             .remedy(
                 "correct the fault on the host that receives the replica; `landfall vm locate VM` shows this host",
             )),
-        _ => Ok(who_has(parts, member, id, holder.points).await),
+        _ => Ok(who_has(context, member, id, holder.points).await),
     }
 }
 
 /// Records for each point which nodes list it and where it is damaged, from the answers of the nodes that have a copy.
-async fn who_has(parts: &Parts, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
-    let state = parts.node.state();
+async fn who_has(context: &AgentContext, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
+    let state = context.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
     let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
-        reported.extend(copies(parts, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
+        reported.extend(copies(context, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
         reported.insert(receiver, points.clone());
     }
     let show = |mut point: Point| {
@@ -72,17 +72,17 @@ fn is_same(other: &Point, point: &Point) -> bool {
 }
 
 /// A VM whose replication has ended is known only by its UUID.
-pub(crate) async fn resolve_any(parts: &Parts, vm: &VmSelector) -> Result<VmId, Refusal> {
-    match (resolve(&parts.node, vm).await, vm.to_string().parse()) {
-        (Err(_), Ok(id)) if !history::former(parts, id).await.is_empty() => Ok(id),
+pub(crate) async fn resolve_any(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+    match (resolve(&context.node, vm).await, vm.to_string().parse()) {
+        (Err(_), Ok(id)) if !history::former(context, id).await.is_empty() => Ok(id),
         (resolved, _) => resolved,
     }
 }
 
 /// The points that former replicas have left on any node.
-async fn list_former(parts: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
-    let (state, mut all) = (parts.node.state(), Vec::<PointStatus>::new());
-    for (replica, points) in history::former(parts, vm).await {
+async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
+    let (state, mut all) = (context.node.state(), Vec::<PointStatus>::new());
+    for (replica, points) in history::former(context, vm).await {
         for point in points {
             let kept_at = state.site.kept_as(vm, name_of(&point)).map(|kept| kept.at.into());
             let is_damaged = point.state == PointState::Damaged;
@@ -100,20 +100,20 @@ async fn list_former(parts: &Parts, vm: VmId) -> Result<Vec<PointStatus>, Refusa
 
 /// The VM, the node that has its points, and what that says of them. Without a replica it is a node that has `asked`.
 async fn points_of(
-    parts: &Parts,
+    context: &AgentContext,
     vm: &VmSelector,
     asked: Option<u64>,
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
-    let (id, state) = (resolve_any(parts, vm).await?, parts.node.state());
-    Box::pin(super::rewinding::make_if_tick(parts, id, asked)).await?;
+    let (id, state) = (resolve_any(context, vm).await?, context.node.state());
+    Box::pin(super::rewinding::make_if_tick(context, id, asked)).await?;
     let Some(replica) = state.replicas.get(&id) else {
-        let (former, points) = history::former_with(parts, id, asked).await?;
+        let (former, points) = history::former_with(context, id, asked).await?;
         let (received, branches) = (Default::default(), Vec::new());
         let figures = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
         return Ok((id, former.holder, figures));
     };
     let member = replica.receiver();
-    Ok((id, member, release::points_at(parts, &state, member, id).await?))
+    Ok((id, member, release::points_at(context, &state, member, id).await?))
 }
 
 /// The requested point; by default the newest that can be restored.
@@ -132,12 +132,12 @@ fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
 /// Does `work` with the replica, its holder and the point `asked`. By default that is the newest, and its successor if
 /// a change set has replaced it before `work` could read it.
 pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
-    parts: &Parts,
+    context: &AgentContext,
     vm: &VmSelector,
     asked: Option<u64>,
     work: impl Fn(VmId, MemberId, Point) -> F,
 ) -> Result<T, Refusal> {
-    let (mut id, mut member, mut holder) = points_of(parts, vm, asked).await?;
+    let (mut id, mut member, mut holder) = points_of(context, vm, asked).await?;
     loop {
         let point = point_of(&holder.points, asked)?.clone();
         let sequence = point.sequence;
@@ -146,7 +146,7 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
             Err(refusal) if asked.is_none() && is_gone(&refusal) => refusal,
             done => return done,
         };
-        (id, member, holder) = points_of(parts, vm, asked).await?;
+        (id, member, holder) = points_of(context, vm, asked).await?;
         if holder.points.iter().any(|point| point.sequence == sequence) {
             return Err(refusal);
         }
@@ -154,30 +154,30 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
 }
 
 /// Writes the disks of a point as raw images on the node that holds it.
-pub async fn export(parts: &Parts, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
-    with_point(parts, vm, request.point, |id, member, point| export_at(parts, id, member, point, &request)).await
+pub async fn export(context: &AgentContext, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
+    with_point(context, vm, request.point, |id, member, point| export_at(context, id, member, point, &request)).await
 }
 
 async fn export_at(
-    parts: &Parts,
+    context: &AgentContext,
     id: VmId,
     member: MemberId,
     point: Point,
     request: &PointExport,
 ) -> Result<PointExported, Refusal> {
-    let node = &parts.node;
+    let node = &context.node;
     let folder =
         request.dir.to_str().map(str::to_owned).ok_or_else(|| {
             Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8")
         })?;
     let sequence = point.sequence;
-    let write = |parts: Parts| async move {
-        if member == parts.node.me {
-            return Ok(parts.replicas.export(id, Some(sequence), folder.into()).await?.files);
+    let write = |context: AgentContext| async move {
+        if member == context.node.me {
+            return Ok(context.replicas.export(id, Some(sequence), folder.into()).await?.files);
         }
-        question::export(id, sequence, folder).ask_member(&parts.node, member, ENDLESS, "holder_unreachable").await
+        question::export(id, sequence, folder).ask_member(&context.node, member, ENDLESS, "holder_unreachable").await
     };
-    let files = exports::outcome(parts, id, request.wait_seconds, write).await?;
+    let files = exports::outcome(context, id, request.wait_seconds, write).await?;
     let files = files
         .into_iter()
         .filter_map(|(target, bytes, root)| {
@@ -190,10 +190,10 @@ async fn export_at(
 }
 
 /// Which bytes differ between two points, as the node that holds them finds.
-pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
-    let node = &parts.node;
-    Box::pin(super::rewinding::make_if_tick(parts, resolve_any(parts, vm).await?, Some(request.to))).await?;
-    let (id, member, holder) = points_of(parts, vm, Some(request.from)).await?;
+pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
+    let node = &context.node;
+    Box::pin(super::rewinding::make_if_tick(context, resolve_any(context, vm).await?, Some(request.to))).await?;
+    let (id, member, holder) = points_of(context, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {
         let remedy = format!("list at most {DIFFERENCE_RANGES_MAX} ranges; further ranges are only counted");
@@ -208,7 +208,7 @@ pub async fn diff(parts: &Parts, vm: &VmSelector, request: PointDiff) -> Result<
         }
     }
     let disks = if member == node.me {
-        parts.replicas.difference(id, from, to, limit).await?
+        context.replicas.difference(id, from, to, limit).await?
     } else {
         let question = question::difference(id, from, to, limit);
         question.ask_member(node, member, POINT_DEADLINE, "holder_unreachable").await?

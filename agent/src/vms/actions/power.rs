@@ -10,11 +10,11 @@ use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
-use crate::failover::settle_debt;
+use crate::failover::end_pending_start;
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{of_node, resolve};
 use crate::vms::status::reports::if_down;
 
@@ -22,8 +22,8 @@ use crate::vms::status::reports::if_down;
 const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
 /// Starts or stops a VM on the node that has it.
-pub(crate) async fn set(parts: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
-    let node = &parts.node;
+pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+    let node = &context.node;
     let (id, state) = (resolve(node, vm).await?, node.state());
     let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
         Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
@@ -41,12 +41,12 @@ pub(crate) async fn set(parts: &Parts, vm: &VmSelector, on: bool) -> Result<Vec<
     match places.as_slice() {
         [(member, local)] => {
             if !on {
-                settle_debt(node, id).await?;
+                end_pending_start(node, id).await?;
             }
             Ok(vec![set_at(node, member, local, on).await?])
         }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
-            refused("vm_is_replica", "is a replica at this site", if_down(parts, id).await.unwrap_or_default())
+            refused("vm_is_replica", "is a replica at this site", if_down(context, id).await.unwrap_or_default())
         }
         [] => refused("no_node", "is on no host that answers", "`landfall node list` shows which is down".to_owned()),
         several => {
@@ -69,7 +69,7 @@ pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
     let running: Vec<_> =
         running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();
     // A node that is about to be switched off may have no quorum.
-    join_all(running.iter().map(|local| settle_debt(node, local.vm.id))).await;
+    join_all(running.iter().map(|local| end_pending_start(node, local.vm.id))).await;
     join_all(running.iter().map(|local| set_at(node, me, local, false))).await.into_iter().collect()
 }
 

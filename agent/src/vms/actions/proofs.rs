@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::points::with_point;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
 use landfall_api::shapes::vm::VmSelector;
@@ -26,13 +26,13 @@ const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
 const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
-pub async fn verify(parts: &Parts, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
+pub async fn verify(context: &AgentContext, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
     let wait = request.wait_seconds;
-    with_point(parts, vm, request.point, |id, member, point| verify_copies(parts, id, member, point, wait)).await
+    with_point(context, vm, request.point, |id, member, point| verify_copies(context, id, member, point, wait)).await
 }
 
 async fn verify_copies(
-    parts: &Parts,
+    context: &AgentContext,
     id: VmId,
     member: MemberId,
     point: Point,
@@ -47,11 +47,11 @@ async fn verify_copies(
         .field("point")
         .remedy("`landfall point list VM` shows the hosts that have it"));
     }
-    let state = parts.node.state();
+    let state = context.node.state();
     let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
-    let there = join_all(others.iter().map(|other| prove(parts, id, *other, point.sequence, wait)));
-    let (figures, there) = tokio::join!(prove(parts, id, member, point.sequence, wait), there);
+    let there = join_all(others.iter().map(|other| prove(context, id, *other, point.sequence, wait)));
+    let (figures, there) = tokio::join!(prove(context, id, member, point.sequence, wait), there);
     let figures = figures?;
     refuse_unread(&figures, wait)?;
     refuse_damage(&name(&state, member), &figures)?;
@@ -112,7 +112,7 @@ fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
 
 /// Lets `member` read a point back, and waits until it is through, or `wait` is over; says how far it is.
 pub(crate) async fn prove(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     member: MemberId,
     point: u64,
@@ -121,9 +121,9 @@ pub(crate) async fn prove(
     let deadline = wait.map(|wait| Instant::now() + wait.duration());
     let mut begin = true;
     loop {
-        let figures = match ask(parts, vm, member, point, begin).await {
+        let figures = match ask(context, vm, member, point, begin).await {
             // A node remembers one reading of a VM, and its weekly one may have followed ours since we last asked.
-            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(parts, vm, member, point, true).await?,
+            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(context, vm, member, point, true).await?,
             figures => figures?,
         };
         if is_read(&figures) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -134,10 +134,16 @@ pub(crate) async fn prove(
     }
 }
 
-async fn ask(parts: &Parts, vm: VmId, member: MemberId, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
-    let node = &parts.node;
+async fn ask(
+    context: &AgentContext,
+    vm: VmId,
+    member: MemberId,
+    point: u64,
+    begin: bool,
+) -> Result<ProofFigures, Refusal> {
+    let node = &context.node;
     if member == node.me {
-        return Box::pin(parts.replicas.prove(vm, Some(point), begin)).await;
+        return Box::pin(context.replicas.prove(vm, Some(point), begin)).await;
     }
     question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, "holder_unreachable").await
 }
@@ -149,9 +155,9 @@ const FAILOVER_SECONDS: u64 = 45;
 pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
 /// How much of the point that a failed-over VM runs from is read back, as long as that goes on.
-pub(crate) async fn percent_behind(parts: &Parts, vm: &VmRecord<'_>) -> Option<u8> {
+pub(crate) async fn percent_behind(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
     let promotion = vm.promotion?;
-    let asked = ask(parts, vm.id, promotion.holder, parts.node.state().runs_from(vm.id)?.sequence, false);
+    let asked = ask(context, vm.id, promotion.holder, context.node.state().runs_from(vm.id)?.sequence, false);
     let figures = timeout(PERCENT_DEADLINE, asked).await.ok()?.ok().filter(|figures| !is_read(figures))?;
     u8::try_from(figures.read_bytes.saturating_mul(100) / figures.bytes.max(1)).ok().map(|percent| percent.min(99))
 }
@@ -159,7 +165,7 @@ pub(crate) async fn percent_behind(parts: &Parts, vm: &VmRecord<'_>) -> Option<u
 /// Reads the chosen point back before anything is begun from it. A damaged one is refused.
 /// With `may_start_first` the reading goes on behind the VM after some seconds, unless the files were touched.
 pub(crate) async fn before_failover(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     member: MemberId,
     point: &Point,
@@ -167,13 +173,13 @@ pub(crate) async fn before_failover(
     may_start_first: bool,
 ) -> Result<(), Refusal> {
     if may_start_first {
-        let figures = prove(parts, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
+        let figures = prove(context, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
         if is_read(&figures) || !figures.touched.0 {
             return figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)));
         }
     }
     let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_SECONDS), Ok)?;
-    let figures = prove(parts, vm, member, point.sequence, Some(wait)).await?;
+    let figures = prove(context, vm, member, point.sequence, Some(wait)).await?;
     refuse_unread(&figures, Some(wait)).map_err(|refusal| {
         refusal.remedy(
             "verification continues automatically: repeat the command later, or start immediately with \

@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::node::Node;
 use crate::node::reach::Way;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::VmSelector;
@@ -27,8 +27,8 @@ const TIMED_OUT: &str = "timed_out";
 
 /// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
 /// another node is not checked, because that node has its own routes.
-pub(crate) async fn check_data_ports(parts: &Parts, vm: &VmSelector, to: &Fqdn) -> Result<(), Refusal> {
-    let node = &parts.node;
+pub(crate) async fn check_data_ports(context: &AgentContext, vm: &VmSelector, to: &Fqdn) -> Result<(), Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let Some(peer) = state.peers.get(to).filter(|_| !state.primaries.contains(&id) && node.vms.vm(id).is_some()) else {
@@ -77,11 +77,11 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
 }
 
 /// Adds to the `refusal` of a wait for the first point a remedy for the cause.
-pub(crate) async fn with_remedy(parts: &Parts, vm: &VmSelector, refusal: Refusal) -> Refusal {
+pub(crate) async fn with_remedy(context: &AgentContext, vm: &VmSelector, refusal: Refusal) -> Refusal {
     if refusal.code != TIMED_OUT {
         return refusal;
     }
-    let shown = show(parts, vm).await.ok();
+    let shown = show(context, vm).await.ok();
     let remedy = shown.and_then(|vm| vm.status.health_details.into_iter().find_map(|reason| reason.remedy));
     match remedy {
         Some(remedy) => refusal.remedy(remedy),

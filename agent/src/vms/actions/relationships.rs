@@ -21,7 +21,7 @@ use crate::node::assignment;
 use crate::node::levels::check_frequency;
 use crate::node::peers;
 use crate::node::sight;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{census, committed_names, resolve};
 use crate::vms::status::places;
 use crate::vms::status::{primary_status, show};
@@ -41,13 +41,13 @@ const MEASURE_WAIT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the replica is received: of a replica here, or of a primary by what its CAP answers.
-pub async fn locate(parts: &Parts, vm: &VmSelector) -> Result<VmLocation, Refusal> {
-    let node = &parts.node;
+pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocation, Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let at = match (state.replicas.get(&id), state.primaries.get(&id)) {
         (Some(replica), _) => assignment::location(&state, replica)?,
-        (None, Some(primary)) => parts.senders.locate(primary).await?,
+        (None, Some(primary)) => context.senders.locate(primary).await?,
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated"))
                 .field("vm")
@@ -58,8 +58,8 @@ pub async fn locate(parts: &Parts, vm: &VmSelector) -> Result<VmLocation, Refusa
 }
 
 /// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
-pub async fn enable(parts: &Parts, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
-    let node = &parts.node;
+pub async fn enable(context: &AgentContext, vm: &VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     if let Some(primary) = state.primaries.get(&id) {
@@ -93,13 +93,13 @@ pub async fn enable(parts: &Parts, vm: &VmSelector, request: VmEnable) -> Result
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let asked_at = Instant::now();
-    let placed = begin(parts, &host, &local, &request).await?;
+    let placed = begin(context, &host, &local, &request).await?;
     // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
-    drop(timeout(CLAIM_WAIT, begun(parts, id)).await);
+    drop(timeout(CLAIM_WAIT, begun(context, id)).await);
     if let Some(wait) = request.wait_seconds {
-        first_point(parts, id, asked_at, wait).await?;
+        first_point(context, id, asked_at, wait).await?;
     }
-    let mut detail = show(parts, &VmSelector::from(id)).await?;
+    let mut detail = show(context, &VmSelector::from(id)).await?;
     detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
     detail.status.epoch.get_or_insert(placed.epoch);
     detail.notes.extend(state.former_options(id).and_then(|former| not_as_before(former, &request)));
@@ -108,18 +108,18 @@ pub async fn enable(parts: &Parts, vm: &VmSelector, request: VmEnable) -> Result
 
 /// Places the replica of a VM that `host` has, and commits its replication.
 pub(crate) async fn begin(
-    parts: &Parts,
+    context: &AgentContext,
     host: &NodeName,
     local: &LocalVm,
     request: &VmEnable,
 ) -> Result<Location, Refusal> {
-    let (node, state) = (&parts.node, parts.node.state());
+    let (node, state) = (&context.node, context.node.state());
     let id = local.vm.id;
     let replicated = without(&local.vm, &request.exclude)?;
-    let images = places::images(parts, host, id).await;
-    let placed = match placing::place(parts, request, &replicated, &images).await {
+    let images = places::images(context, host, id).await;
+    let placed = match placing::place(context, request, &replicated, &images).await {
         Err(refusal) if refusal.code == "is_primary_here" => {
-            old_copy::take_as_replica(parts, id, &request.to).await?.ok_or(refusal)?
+            old_copy::take_as_replica(context, id, &request.to).await?.ok_or(refusal)?
         }
         placed => placed?,
     };
@@ -198,23 +198,23 @@ fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
 }
 
 /// Waits until a node sends the VM and says so, or it is not replicated any more.
-async fn begun(parts: &Parts, vm: VmId) {
+async fn begun(context: &AgentContext, vm: VmId) {
     loop {
-        let state = parts.node.state();
+        let state = context.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return };
-        if primary_status(parts, &state, primary, false).await.1.is_some() {
+        if primary_status(context, &state, primary, false).await.1.is_some() {
             return;
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn first_point(parts: &Parts, vm: VmId, asked_at: Instant, wait: WaitSeconds) -> Result<(), Refusal> {
+async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = asked_at + wait.duration();
     loop {
-        let state = parts.node.state();
+        let state = context.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
-        let (status, sender) = primary_status(parts, &state, primary, false).await;
+        let (status, sender) = primary_status(context, &state, primary, false).await;
         if sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some()) {
             return Ok(());
         }
@@ -230,15 +230,15 @@ async fn first_point(parts: &Parts, vm: VmId, asked_at: Instant, wait: WaitSecon
 }
 
 /// Ends the replication of a VM.
-pub async fn disable(parts: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
-    let node = &parts.node;
+pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let mut named = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
     if let Some(primary) = state.primaries.get(&id) {
         let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
-        let answer = parts.senders.give_up(primary).await;
+        let answer = context.senders.give_up(primary).await;
         let notice = farewells::record_answer(node, id, &primary.to, at, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let waits = node.state().farewells.contains(&(id, primary.to.clone()));
@@ -251,7 +251,7 @@ pub async fn disable(parts: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refus
             node.events.record(Happening::warning(REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
-    } else if let Some(detach) = super::resolving::detaching(parts, &state, id).await? {
+    } else if let Some(detach) = super::resolving::detaching(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
@@ -266,8 +266,8 @@ pub async fn disable(parts: &Parts, vm: &VmSelector) -> Result<VmDisabled, Refus
 }
 
 /// Hands a replica to another node of this cluster.
-pub async fn transfer(parts: &Parts, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-    let node = &parts.node;
+pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let replica = state.replicas.get(&id).ok_or_else(|| {

@@ -12,7 +12,7 @@ use crate::decide::vms::verb::no_choice;
 use crate::failover::ask_to_keep;
 use crate::node::peers;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::name;
 use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 
@@ -25,7 +25,7 @@ fn nothing(vm: VmId) -> Refusal {
 
 /// Everything that stands in the way of replicating the other way, here and at the other cluster.
 pub(crate) async fn prepare_reverse(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     plan: &mut FailoverPlan,
@@ -55,7 +55,7 @@ pub(crate) async fn prepare_reverse(
     if promotion.state == PromotionState::Reversing {
         plan.warnings.push("its replication is already being reversed".to_owned());
     }
-    match ask_to_keep(&parts.node, state, vm, promotion, true).await {
+    match ask_to_keep(&context.node, state, vm, promotion, true).await {
         Ok(there) => blockers.extend(
             there
                 .into_iter()
@@ -74,7 +74,7 @@ pub(crate) async fn prepare_reverse(
 
 /// What choosing a branch would do.
 pub(crate) async fn prepare(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
@@ -85,7 +85,7 @@ pub(crate) async fn prepare(
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
             if keep == Side::Here && !state.is_recovered(vm) {
-                refuse_if_suspected(parts, state, vm, &rival.from).await?;
+                refuse_if_suspected(context, state, vm, &rival.from).await?;
             }
             match keep {
                 Side::Here => &[
@@ -100,7 +100,7 @@ pub(crate) async fn prepare(
             plan.node = Some(name(state, promotion.holder));
             if request.dry_run && keep == Side::Here {
                 // The other site must answer, and must not have chosen its own branch.
-                let blockers = ask_to_keep(&parts.node, state, vm, promotion, true).await?;
+                let blockers = ask_to_keep(&context.node, state, vm, promotion, true).await?;
                 let stops = |one: &Refusal| {
                     matches!(one.code.as_str(), "kept_here" | "other_promotion" | "no_primary" | ONLY_FROM_AWAY)
                 };
@@ -126,9 +126,9 @@ pub(crate) async fn prepare(
 
 /// Refuses to choose this site's branch if the other site says that it would not drop its own. If that site is silent
 /// now, it refuses later, and the choice is open again.
-async fn refuse_if_suspected(parts: &Parts, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
+async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
-    match peers::first_answer(&parts.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
+    match peers::first_answer(&context.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
         Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
         _ => Ok(()),
     }
@@ -136,7 +136,11 @@ async fn refuse_if_suspected(parts: &Parts, state: &State, vm: VmId, other: &Fqd
 
 /// The step that ends for good the replication of a VM that is failed over to this cluster; `None` for any other VM.
 /// Refused while the other cluster reports that it has the VM too, because then there is a better way.
-pub(crate) async fn detaching(parts: &Parts, state: &State, vm: VmId) -> Result<Option<FailoverStep>, Refusal> {
+pub(crate) async fn detaching(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+) -> Result<Option<FailoverStep>, Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
         return Ok(None);
     };
@@ -144,7 +148,7 @@ pub(crate) async fn detaching(parts: &Parts, state: &State, vm: VmId) -> Result<
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(Ok(_)) = peers::first_answer(&parts.node, peer, &question::runs(vm)).await
+        && let Ok(Ok(_)) = peers::first_answer(&context.node, peer, &question::runs(vm)).await
     {
         let message = format!("{} answers, and {} is a primary there", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, "other_site_answers", message)
@@ -155,22 +159,22 @@ pub(crate) async fn detaching(parts: &Parts, state: &State, vm: VmId) -> Result<
 }
 
 /// If this cluster runs the branch that is kept, asks the other cluster to commit that decision.
-pub(crate) async fn ask_to_give_up(parts: &Parts, state: &State, vm: VmId) -> Result<(), Refusal> {
+pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
-    give_up_at(parts, peer, vm, (id, parent, point)).await
+    give_up_at(context, peer, vm, (id, parent, point)).await
 }
 
 /// Asks `peer` to stop its old copy of `vm` for good, because the `branch` is kept.
 pub(crate) async fn give_up_at(
-    parts: &Parts,
+    context: &AgentContext,
     peer: &Peer,
     vm: VmId,
     (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
 ) -> Result<(), Refusal> {
-    peers::first_answer(&parts.node, peer, &question::branch(vm, id, parent, point)).await??;
-    peers::first_answer(&parts.node, peer, &question::give_up(vm, id)).await?
+    peers::first_answer(&context.node, peer, &question::branch(vm, id, parent, point)).await??;
+    peers::first_answer(&context.node, peer, &question::give_up(vm, id)).await?
 }

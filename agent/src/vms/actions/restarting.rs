@@ -17,7 +17,7 @@ use crate::decide::failover::own_points::other_hosts;
 use crate::decide::vms::verb::stay_command;
 use crate::node::levels::known_everywhere;
 use crate::node::sight;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
 use crate::vms::status::census::{name, resolve};
 
@@ -37,11 +37,11 @@ fn member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refus
 }
 
 /// The replicas whose VMs `request` means.
-async fn meant<'a>(parts: &Parts, state: &'a State, request: &Restart) -> Result<Vec<&'a Replica>, Refusal> {
+async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) -> Result<Vec<&'a Replica>, Refusal> {
     let failed_over = || state.replicas.values().filter(|replica| state.vm(replica.vm.id).is_failed_over());
     match (&request.vm, &request.from) {
         (Some(vm), None) => {
-            let id = resolve(&parts.node, &vm.parse()?).await?;
+            let id = resolve(&context.node, &vm.parse()?).await?;
             let replica = failed_over().find(|replica| replica.vm.id == id).ok_or_else(|| {
                 Refusal::new(Class::Refused, "not_failed_over", format!("VM {id} is not failed over to this site"))
                     .field("vm")
@@ -57,10 +57,10 @@ async fn meant<'a>(parts: &Parts, state: &'a State, request: &Restart) -> Result
     }
 }
 
-async fn plan(parts: &Parts, state: &State, replica: &Replica, to: Option<MemberId>) -> Result<Move, Refusal> {
+async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Option<MemberId>) -> Result<Move, Refusal> {
     let (vm, vm_name) = (replica.vm.id, &replica.vm.name);
     let live: BTreeSet<MemberId> =
-        sight::live(&parts.node).into_iter().filter(|(_, is)| *is).map(|(id, _)| id).collect();
+        sight::live(&context.node).into_iter().filter(|(_, is)| *is).map(|(id, _)| id).collect();
     if !live.contains(&replica.holder) {
         let host = name(state, replica.holder);
         return Err(Refusal::new(
@@ -96,29 +96,29 @@ async fn plan(parts: &Parts, state: &State, replica: &Replica, to: Option<Member
         .field("to")
         .remedy(format!("`landfall node restore {host}` takes it back into use")));
     }
-    if let Some(fault) = run_figures(parts, state, to, vm).await?.and_then(|figures| figures.fault) {
+    if let Some(fault) = run_figures(context, state, to, vm).await?.and_then(|figures| figures.fault) {
         return Err(Refusal { message: format!("{vm_name} would not start on {host}: {}", fault.message), ..fault });
     }
-    let step = StayStep::PlanRestart { id: PromotionId(parts.node.outside.random.u128()), to };
+    let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
     state.check_history(vm, &HistoryStep::Stay(Form, step.clone()))?;
     Ok(Move { vm, to, step })
 }
 
 /// Checks all VMs first, so that none stops if one cannot move.
-pub async fn restart(parts: &Parts, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-    known_everywhere(&parts.node, "--restart", Level(6))?;
-    let state = parts.node.state();
+pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
+    known_everywhere(&context.node, "--restart", Level(6))?;
+    let state = context.node.state();
     let to = request.to.as_ref().map(|to| member(&state, to, "to")).transpose()?;
-    let replicas = meant(parts, &state, &request).await?;
+    let replicas = meant(context, &state, &request).await?;
     let mut moves = Vec::new();
     for replica in replicas.iter().filter(|replica| Some(replica.holder) != to) {
-        moves.push(plan(parts, &state, replica, to).await?);
+        moves.push(plan(context, &state, replica, to).await?);
     }
     for one in &moves {
-        parts.node.proposer.commit(stay_command(one.vm, one.step.clone())).await?;
+        context.node.proposer.commit(stay_command(one.vm, one.step.clone())).await?;
     }
     if let Some(wait) = request.wait_seconds {
-        wait_for(parts, &moves, wait).await?;
+        wait_for(context, &moves, wait).await?;
     }
     let shown = |replica: &Replica| {
         let host = moves.iter().find(|one| one.vm == replica.vm.id).map_or(replica.holder, |one| one.to);
@@ -127,11 +127,11 @@ pub async fn restart(parts: &Parts, request: Restart) -> Result<Vec<RestartedVm>
     Ok(replicas.into_iter().map(shown).collect())
 }
 
-async fn wait_for(parts: &Parts, moves: &[Move], wait: WaitSeconds) -> Result<(), Refusal> {
+async fn wait_for(context: &AgentContext, moves: &[Move], wait: WaitSeconds) -> Result<(), Refusal> {
     let mut missing = "a guest is still shutting down".to_owned();
     let all = async {
         for one in moves {
-            while let Some(why) = what_is_missing(parts, one).await? {
+            while let Some(why) = what_is_missing(context, one).await? {
                 missing = why;
                 sleep(CHECK_INTERVAL).await;
             }
@@ -143,8 +143,8 @@ async fn wait_for(parts: &Parts, moves: &[Move], wait: WaitSeconds) -> Result<()
 }
 
 /// `None` once the VM is on its new host, and makes points there.
-async fn what_is_missing(parts: &Parts, &Move { vm, to, .. }: &Move) -> Result<Option<String>, Refusal> {
-    let state = parts.node.state();
+async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) -> Result<Option<String>, Refusal> {
+    let state = context.node.state();
     let vm_name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
     if state.planned_restart(vm).is_some() {
         return Ok(Some(format!("{vm_name} is still shutting down, or its last writes are being sent")));
@@ -153,7 +153,7 @@ async fn what_is_missing(parts: &Parts, &Move { vm, to, .. }: &Move) -> Result<O
         return Err(Refusal::new(Class::Failed, "handover_ended", format!("the move of {vm_name} was given up"))
             .remedy("it runs where it was; `landfall event tail --no-follow` on that host shows the reason"));
     }
-    let run = run_figures(parts, &state, to, vm).await.ok().flatten().unwrap_or_default();
+    let run = run_figures(context, &state, to, vm).await.ok().flatten().unwrap_or_default();
     let is_up = state.has_forked(vm) && matches!(Step::of(&run.step), Some(Step::Running | Step::Stopped));
     let why = run.fault.map(|fault| format!(": {}", fault.message)).unwrap_or_default();
     Ok((!is_up).then(|| format!("{vm_name} has not started on {}{why}", name(&state, to))))

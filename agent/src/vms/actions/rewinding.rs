@@ -21,7 +21,7 @@ use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::{assignment, question, rewind};
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::resolve;
 use crate::vms::status::history;
@@ -30,23 +30,23 @@ use crate::vms::status::history;
 const PLAN_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Answers a member.
-pub(crate) async fn here(parts: &Parts, vm: VmId, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
+pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
     Ok(match asked {
-        RewindRequest::List(window) => RewindAnswer::Listing(Box::new(parts.replicas.list_trail(vm, window).await?)),
-        RewindRequest::Make(which) => parts.replicas.make_point(vm, which).await?,
-        RewindRequest::Find(time) => RewindAnswer::Point(parts.replicas.tick_before(vm, time).await?, Vec::new()),
-        RewindRequest::Label(label) => label_newest(parts, vm, label).await.map(|()| RewindAnswer::Done)?,
-        RewindRequest::SameDisks(_, root) => parts.replicas.same_disks(vm, root).await?,
-        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, parts.replicas.holds(vm).await?),
-        RewindRequest::Plan(disks) => RewindAnswer::Notes(parts.failover.plan_restore(vm, &disks).await?),
+        RewindRequest::List(window) => RewindAnswer::Listing(Box::new(context.replicas.list_trail(vm, window).await?)),
+        RewindRequest::Make(which) => context.replicas.make_point(vm, which).await?,
+        RewindRequest::Find(time) => RewindAnswer::Point(context.replicas.tick_before(vm, time).await?, Vec::new()),
+        RewindRequest::Label(label) => label_newest(context, vm, label).await.map(|()| RewindAnswer::Done)?,
+        RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
+        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.holds(vm).await?),
+        RewindRequest::Plan(disks) => RewindAnswer::Notes(context.failover.plan_restore(vm, &disks).await?),
         RewindRequest::Create(text, seconds) => {
-            let (state, taken) = (parts.node.state(), parts.senders.point_now(vm, true).await?);
+            let (state, taken) = (context.node.state(), context.senders.point_now(vm, true).await?);
             let millis = seconds.saturating_mul(1000);
             if state.makes_own_points(vm) {
                 let label = Label { point: name_of(&taken.point), text, until: UnixMillis(millis), undoes: false };
-                label_newest(parts, vm, label).await?;
+                label_newest(context, vm, label).await?;
             } else {
-                parts.senders.label(sent(&state, vm, "point create")?, &taken, (text, false), millis).await?;
+                context.senders.label(sent(&state, vm, "point create")?, &taken, (text, false), millis).await?;
             }
             RewindAnswer::Point(taken.point, Vec::new())
         }
@@ -56,16 +56,16 @@ pub(crate) async fn here(parts: &Parts, vm: VmId, asked: RewindRequest) -> Resul
 
 /// Answers the site `from`, which may only read, label and describe the points of a VM that it sends.
 pub(crate) async fn for_primary(
-    parts: &Parts,
+    context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
     asked: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
-    let state = parts.node.state();
+    let state = context.node.state();
     let holder = assignment::replica_to_read(&state, from, vm)?.holder;
     match asked {
         RewindRequest::Make(Which::Before(time)) => {
-            let answer = ask(parts, holder, vm, asked).await?;
+            let answer = ask(context, holder, vm, asked).await?;
             if let RewindAnswer::Point(point, _) = &answer {
                 dating::refuse_during_stay(&state, vm, time, point)?;
             }
@@ -73,7 +73,7 @@ pub(crate) async fn for_primary(
         }
         RewindRequest::Disks(_, point, seen) => {
             if state.are_new_disks(vm, point, &seen) {
-                parts
+                context
                     .node
                     .proposer
                     .commit(Command::Site(Form, Box::new(SiteChange::Disks(Form, vm, point, seen))))
@@ -85,20 +85,20 @@ pub(crate) async fn for_primary(
         | RewindRequest::Make(_)
         | RewindRequest::Label(_)
         | RewindRequest::SameDisks(..)
-        | RewindRequest::Holds(_) => ask(parts, holder, vm, asked).await,
+        | RewindRequest::Holds(_) => ask(context, holder, vm, asked).await,
         _ => Err(Refusal::new(Class::Refused, "not_allowed", "only members of the site may send this request")),
     }
 }
 
 /// Asks a node of this cluster, which may be this one.
 pub(crate) async fn ask(
-    parts: &Parts,
+    context: &AgentContext,
     member: MemberId,
     vm: VmId,
     asked: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
-    if member == parts.node.me {
-        return Box::pin(here(parts, vm, asked)).await;
+    if member == context.node.me {
+        return Box::pin(here(context, vm, asked)).await;
     }
     let deadline = match asked {
         RewindRequest::Create(..) => POINT_DEADLINE,
@@ -106,22 +106,22 @@ pub(crate) async fn ask(
         _ => rewind::DEADLINE / 2,
     };
     let question = question::member(MemberRequest::Rewind(Form, vm, asked));
-    match question.ask_member(&parts.node, member, deadline, "node_unreachable").await? {
+    match question.ask_member(&context.node, member, deadline, "node_unreachable").await? {
         MemberAnswer::Rewind(_, answer) => Ok(answer),
         _ => Err(mismatched("its host")),
     }
 }
 
-async fn label_newest(parts: &Parts, vm: VmId, label: Label) -> Result<(), Refusal> {
+async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
     // Held until the commit: the next change set would take the place of this point.
-    let store = parts.replicas.store(&parts.replicas.history(vm).await?).await?.lock_owned().await;
+    let store = context.replicas.store(&context.replicas.history(vm).await?).await?.lock_owned().await;
     if store.points().last().map(name_of) != Some(label.point) {
         let message = format!("point {} is no longer the newest", label.point.sequence);
         return Err(Refusal::new(Class::Failed, "not_sent", message).remedy("repeat the command"));
     }
-    let until = UnixMillis(parts.node.outside.clock.wall().0.saturating_add(label.until.0));
+    let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
     let change = SiteChange::Label(Form, vm, Label { until, ..label });
-    parts.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    context.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
 }
 
 /// The primary of `vm`, for a `command` that is typed at the VM's own site.
@@ -147,91 +147,92 @@ fn listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
 }
 
 /// Refuses a point for whose label the other site has no room, before the VM notices anything.
-pub(crate) async fn check_label(parts: &Parts, primary: &Primary, undoes: bool) -> Result<(), Refusal> {
+pub(crate) async fn check_label(context: &AgentContext, primary: &Primary, undoes: bool) -> Result<(), Refusal> {
     let nothing = Window { from: UnixMillis(0), to: UnixMillis(0), rows: 0 };
-    let there = listing(rewind::ask(&parts.node, primary, RewindRequest::List(nothing)).await?)?;
+    let there = listing(rewind::ask(&context.node, primary, RewindRequest::List(nothing)).await?)?;
     check_room_for_label(primary.vm.id, &there.labels, undoes)
 }
 
 /// The node of this site that has the points of `vm`, and these.
-async fn keeper(parts: &Parts, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
-    let state = parts.node.state();
+async fn keeper(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
+    let state = context.node.state();
     if let Some(replica) = state.replicas.get(&vm) {
-        return Ok((replica.holder, release::holder_of(parts, &state, replica).await?.points));
+        return Ok((replica.holder, release::holder_of(context, &state, replica).await?.points));
     }
-    let former = history::former(parts, vm).await.into_iter().next();
+    let former = history::former(context, vm).await.into_iter().next();
     former.map(|(former, points)| (former.holder, points)).ok_or_else(|| no_replica(vm))
 }
 
 /// The trail of a VM. The site that sends it shows that of the other one.
-pub async fn trail(parts: &Parts, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
-    known_everywhere(&parts.node, "a trail", HISTORY_SINCE)?;
-    let (vm, state, asked) = (resolve_any(parts, vm).await?, parts.node.state(), RewindRequest::List(query.window()?));
+pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
+    known_everywhere(&context.node, "a trail", HISTORY_SINCE)?;
+    let (vm, state, asked) =
+        (resolve_any(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
     let (site, answer) = match state.primaries.get(&vm) {
-        Some(primary) => (Some(primary.to.clone()), rewind::ask(&parts.node, primary, asked).await?),
-        None => (None, ask(parts, keeper(parts, vm).await?.0, vm, asked).await?),
+        Some(primary) => (Some(primary.to.clone()), rewind::ask(&context.node, primary, asked).await?),
+        None => (None, ask(context, keeper(context, vm).await?.0, vm, asked).await?),
     };
     Ok(TrailStatus::of(vm, site, listing(answer)?))
 }
 
 /// Makes a point at this site, which stays for some minutes.
-pub async fn make(parts: &Parts, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
-    known_everywhere(&parts.node, "--before for one VM", HISTORY_SINCE)?;
+pub async fn make(context: &AgentContext, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
+    known_everywhere(&context.node, "--before for one VM", HISTORY_SINCE)?;
     let which = choice.which()?;
-    made_here(parts, resolve_any(parts, vm).await?, which).await.map(Into::into)
+    made_here(context, resolve_any(context, vm).await?, which).await.map(Into::into)
 }
 
-pub(crate) async fn made_here(parts: &Parts, vm: VmId, which: Which) -> Result<Point, Refusal> {
-    let (member, _) = keeper(parts, vm).await?;
-    Ok(rewind::made(which, |asked| ask(parts, member, vm, asked)).await?.0)
+pub(crate) async fn made_here(context: &AgentContext, vm: VmId, which: Which) -> Result<Point, Refusal> {
+    let (member, _) = keeper(context, vm).await?;
+    Ok(rewind::made(which, |asked| ask(context, member, vm, asked)).await?.0)
 }
 
 /// The disks that the point `number` of this site has.
-pub(crate) async fn disks_here(parts: &Parts, vm: VmId, number: u64) -> Result<Vec<DiskTarget>, Refusal> {
-    let (member, _) = keeper(parts, vm).await?;
-    let (_, disks) = rewind::made(Which::Number(number), |asked| ask(parts, member, vm, asked)).await?;
+pub(crate) async fn disks_here(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<DiskTarget>, Refusal> {
+    let (member, _) = keeper(context, vm).await?;
+    let (_, disks) = rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await?;
     Ok(disks.into_iter().map(|(disk, _)| disk.target).collect())
 }
 
 /// Why the points of a VM stay: those of this site, and those of the site that it is sent to.
-pub async fn holds(parts: &Parts, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-    known_everywhere(&parts.node, "showing why points stay", Level(6))?;
-    let vm = resolve_any(parts, vm).await?;
-    let state = parts.node.state();
+pub async fn holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
+    known_everywhere(&context.node, "showing why points stay", Level(6))?;
+    let vm = resolve_any(context, vm).await?;
+    let state = context.node.state();
     let listed = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
         RewindAnswer::Holds(_, points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
         _ => Err(mismatched("the holder")),
     };
     let mut all = Vec::new();
-    match keeper(parts, vm).await {
-        Ok((member, _)) => all.extend(listed(None, ask(parts, member, vm, RewindRequest::Holds(Form)).await?)?),
+    match keeper(context, vm).await {
+        Ok((member, _)) => all.extend(listed(None, ask(context, member, vm, RewindRequest::Holds(Form)).await?)?),
         Err(_) if state.primaries.contains(&vm) => {}
         Err(why) => return Err(why),
     }
     if let Some(primary) = state.primaries.get(&vm) {
         all.extend(listed(
             Some(primary.to.clone()),
-            rewind::ask(&parts.node, primary, RewindRequest::Holds(Form)).await?,
+            rewind::ask(&context.node, primary, RewindRequest::Holds(Form)).await?,
         )?);
     }
     Ok(all)
 }
 
 /// Makes a point of the number `asked`, if that is a tick. What else is wrong with it, the caller finds and words.
-pub(crate) async fn make_if_tick(parts: &Parts, vm: VmId, asked: Option<u64>) -> Result<(), Refusal> {
-    let Some(number) = asked.filter(|_| parts.node.state().rewind_span().is_some()) else { return Ok(()) };
+pub(crate) async fn make_if_tick(context: &AgentContext, vm: VmId, asked: Option<u64>) -> Result<(), Refusal> {
+    let Some(number) = asked.filter(|_| context.node.state().rewind_span().is_some()) else { return Ok(()) };
     let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
-    let Some((member, _)) = keeper(parts, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
-    match rewind::made(Which::Number(number), |asked| ask(parts, member, vm, asked)).await {
+    let Some((member, _)) = keeper(context, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
+    match rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await {
         Err(refusal) if refusal.class != Class::NotFound => Err(refusal),
         _ => Ok(()),
     }
 }
 
 /// `point create`.
-pub async fn create(parts: &Parts, vm: &VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
-    known_everywhere(&parts.node, "`point create`", HISTORY_SINCE)?;
-    let (vm, state) = (resolve(&parts.node, vm).await?, parts.node.state());
+pub async fn create(context: &AgentContext, vm: &VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
+    known_everywhere(&context.node, "`point create`", HISTORY_SINCE)?;
+    let (vm, state) = (resolve(&context.node, vm).await?, context.node.state());
     let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
     Label::check(&text, seconds)?;
     if seconds == 0 {
@@ -241,11 +242,11 @@ pub async fn create(parts: &Parts, vm: &VmSelector, request: PointCreate) -> Res
         Some(promotion) => promotion.holder,
         None => {
             let primary = sent(&state, vm, "point create")?;
-            check_label(parts, primary, false).await?;
-            primary.sender.unwrap_or(parts.node.me)
+            check_label(context, primary, false).await?;
+            primary.sender.unwrap_or(context.node.me)
         }
     };
-    match ask(parts, sender, vm, RewindRequest::Create(text, seconds)).await? {
+    match ask(context, sender, vm, RewindRequest::Create(text, seconds)).await? {
         RewindAnswer::Point(point, _) => Ok(point.into()),
         _ => Err(mismatched("its host")),
     }

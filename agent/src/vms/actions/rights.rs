@@ -6,22 +6,28 @@ use landfall_store::State;
 
 use crate::decide::vms::verb::Choice;
 use crate::failover::two_versions::rights;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest};
 use landfall_api::shapes::failover::FailoverPlan;
 
 /// Fills in what a decision would do, and what its step needs.
-pub(crate) async fn prepare(parts: &Parts, state: &State, vm: VmId, choice: &mut Choice, plan: &mut FailoverPlan) {
+pub(crate) async fn prepare(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    choice: &mut Choice,
+    plan: &mut FailoverPlan,
+) {
     let Some(keep) = choice.keep else { return };
-    let right = match rights::ask(&parts.node, state, vm, false).await {
+    let right = match rights::ask(&context.node, state, vm, false).await {
         Ok(right) => right,
         Err(refusal) => {
             plan.warnings.push(format!("the other site does not answer: {}", refusal.message));
             Right::Unknown
         }
     };
-    (choice.right, choice.point) = (right, begin_with(parts, state, vm, plan).await);
+    (choice.right, choice.point) = (right, begin_with(context, state, vm, plan).await);
     plan.steps = steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
     if state.vm(vm).unknown_right.is_some_and(|mark| mark.lost_run) && keep == Side::Here {
         plan.warnings.push("make sure that the host that ran it is off: the VM may still run there".to_owned());
@@ -29,10 +35,10 @@ pub(crate) async fn prepare(parts: &Parts, state: &State, vm: VmId, choice: &mut
 }
 
 /// The newest point of a replica here.
-async fn begin_with(parts: &Parts, state: &State, vm: VmId, plan: &mut FailoverPlan) -> Option<PointName> {
+async fn begin_with(context: &AgentContext, state: &State, vm: VmId, plan: &mut FailoverPlan) -> Option<PointName> {
     let replica = state.replicas.get(&vm)?;
     plan.node = Some(name(state, replica.holder));
-    let holder = release::holder_of(parts, state, replica).await.ok()?;
+    let holder = release::holder_of(context, state, replica).await.ok()?;
     let point = newest(&holder.points)?;
     plan.point = Some(point.sequence);
     plan.taken_at = Some(point.taken_at.into());

@@ -6,29 +6,29 @@ use landfall_proto::{Class, Refusal};
 use super::exports::{self, ENDLESS};
 use crate::node::question;
 use crate::send::seed;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{census, name, resolve};
 use landfall_api::shapes::point::ExportedFile;
 use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
 
 /// Writes or takes a seed.
-pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
-    let node = &parts.node;
+pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
+    let node = &context.node;
     let id = resolve(node, vm).await?;
     let import = request.action == SeedAction::Import;
-    let member = if import { receiver(parts, id, vm)? } else { host(parts, id, vm).await? };
+    let member = if import { receiver(context, id, vm)? } else { host(context, id, vm).await? };
     let folder = request.dir.to_str().map(str::to_owned);
     let folder = folder
         .ok_or_else(|| Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a folder whose path is UTF-8"))?;
-    let copy = |parts: Parts| async move {
-        if member == parts.node.me {
-            let seed = seed::here(&parts.node, &parts.replicas, id, folder.into(), import).await?;
+    let copy = |context: AgentContext| async move {
+        if member == context.node.me {
+            let seed = seed::here(&context.node, &context.replicas, id, folder.into(), import).await?;
             return Ok((seed.taken_at, seed.files()));
         }
-        question::seed(id, folder, import).ask_member(&parts.node, member, ENDLESS, "node_unreachable").await
+        question::seed(id, folder, import).ask_member(&context.node, member, ENDLESS, "node_unreachable").await
     };
-    let (taken_at, files) = exports::outcome(parts, id, request.wait_seconds, copy).await?;
+    let (taken_at, files) = exports::outcome(context, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
         let path = request.dir.join(format!("{target}.raw"));
         Some(ExportedFile { target: target.parse().ok()?, path, bytes, root: root.into() })
@@ -39,8 +39,8 @@ pub async fn seed(parts: &Parts, vm: &VmSelector, request: SeedRequest) -> Resul
 }
 
 /// The node that receives the replica.
-fn receiver(parts: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
-    let state = parts.node.state();
+fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+    let state = context.node.state();
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
         Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {vm}")).field("vm").remedy(
             "enable its replication first (`landfall vm enable VM --to CAP --start +7d`), then import the \
@@ -50,9 +50,9 @@ fn receiver(parts: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusa
 }
 
 /// The node that has the VM.
-async fn host(parts: &Parts, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
-    let state = parts.node.state();
-    let census = census(&parts.node).await;
+async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+    let state = context.node.state();
+    let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
     found.map(|member| member.id).ok_or_else(|| {
         Refusal::new(Class::NotFound, "not_found", format!("no live host of this site has the VM {vm}"))

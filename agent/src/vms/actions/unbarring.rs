@@ -9,12 +9,12 @@ use landfall_proto::{Class, Refusal};
 
 use crate::node::half_written::is_half_written;
 use crate::node::levels::known_everywhere;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// Gives the images of `selector` up.
-pub async fn unbar(parts: &Parts, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
-    let node = &parts.node;
+pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
+    let node = &context.node;
     known_everywhere(node, "`vm unbar`", Level(6))?;
     // A VM that has left, and is not replicated, is known only by its UUID.
     let vm = match selector.to_string().parse() {
@@ -38,7 +38,7 @@ pub async fn unbar(parts: &Parts, selector: &VmSelector, request: VmUnbar) -> Re
         return Err(Refusal::new(Class::Refused, "not_confirmed", message).remedy("confirm with --yes"));
     }
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
-    parts.failover.give_restore_up(vm).await?;
+    context.failover.give_restore_up(vm).await?;
     let summary = format!("VM {vm} {outcome}.");
     node.events.record(Happening::warning("image_abandoned", summary.clone()).vm(vm).node(&node.name));
     Ok(VmUnbarred { uuid: vm, summary })

@@ -13,7 +13,7 @@ use crate::decide::failover::not_running;
 use crate::keep::receive::barred;
 use crate::node::question;
 use crate::node::sightings;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, replica_at};
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
@@ -41,16 +41,16 @@ pub struct RightRequest {
 }
 
 /// Answers `from`, as its certificate proved it.
-pub async fn answer(parts: &Parts, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
-    match carry_out(parts, from, asked).await {
+pub async fn answer(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
+    match carry_out(context, from, asked).await {
         Ok(answer) => answer,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(parts: &Parts, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
+async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
     let RightRequest { vm, id, order, point, wish } = asked;
-    let node = &parts.node;
+    let node = &context.node;
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
         Refusal::new(Class::NotFound, "no_replica", format!("this site has no replica of {vm} for {from}")).field("vm")
@@ -61,7 +61,7 @@ async fn carry_out(parts: &Parts, from: &Fqdn, asked: RightRequest) -> Result<Co
     let standing = state.hand_off(vm, from, id, order);
     // With an obstacle the VM would run nowhere, so its own cluster must start it again.
     let obstacle = match taking && standing == HandOff::Open {
-        true => obstacle(parts, &state, replica).await,
+        true => obstacle(context, &state, replica).await,
         false => None,
     };
     let step = match wish {
@@ -69,7 +69,7 @@ async fn carry_out(parts: &Parts, from: &Fqdn, asked: RightRequest) -> Result<Co
         // An answer is final, whatever content is here now: a VM that was taken has newer points soon.
         HandOffRequest::Take if standing != HandOff::Open => return Ok(ControlAnswer::HandOff(standing)),
         HandOffRequest::Take if obstacle.is_none() => {
-            let point = present(&holder_of(parts, &state, replica).await?, point)?;
+            let point = present(&holder_of(context, &state, replica).await?, point)?;
             FailoverStep::Take { epoch: replica.epoch, id, order, from: from.clone(), point }
         }
         HandOffRequest::Take | HandOffRequest::Decline => FailoverStep::Decline { id, order, from: from.clone() },
@@ -102,13 +102,18 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
 }
 
 /// What the holder of a replica knows of it.
-pub async fn holder_of(parts: &Parts, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
-    points_at(parts, state, replica.holder, replica.vm.id).await
+pub async fn holder_of(context: &AgentContext, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
+    points_at(context, state, replica.holder, replica.vm.id).await
 }
 
 /// What `member`, which has the points of `vm`, knows of them.
-pub async fn points_at(parts: &Parts, state: &State, member: MemberId, vm: VmId) -> Result<HolderFigures, Refusal> {
-    replica_at(parts, member, vm).await.ok_or_else(|| {
+pub async fn points_at(
+    context: &AgentContext,
+    state: &State,
+    member: MemberId,
+    vm: VmId,
+) -> Result<HolderFigures, Refusal> {
+    replica_at(context, member, vm).await.ok_or_else(|| {
         let message = format!("{}, which holds it, does not answer", name(state, member));
         Refusal::new(Class::Unreachable, "holder_unreachable", message)
             .remedy("start that host again, because it has the points; `landfall node list` shows its state")
@@ -117,36 +122,36 @@ pub async fn points_at(parts: &Parts, state: &State, member: MemberId, vm: VmId)
 
 /// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` if it does not answer.
 pub async fn run_figures(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     member: MemberId,
     vm: VmId,
 ) -> Result<Option<RunFigures>, Refusal> {
-    if member == parts.node.me {
-        return Ok(parts.failover.figures_now(vm).await);
+    if member == context.node.me {
+        return Ok(context.failover.figures_now(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let silent = || Refusal::new(Class::Unreachable, "node_silent", format!("{} does not answer", name()));
-    question::run(vm).answer_of(&parts.node, member, ASK_DEADLINE).await.ok_or_else(silent)
+    question::run(vm).answer_of(&context.node, member, ASK_DEADLINE).await.ok_or_else(silent)
 }
 
 /// What keeps a replica from being started where it is held. A test that has started shows that it can be, though
 /// perhaps without something that it needs.
-pub async fn obstacle(parts: &Parts, state: &State, replica: &Replica) -> Option<Refusal> {
+pub async fn obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let RunFigures { step, fault, .. } = run_figures(parts, state, replica.holder, vm).await.ok()??;
+    let RunFigures { step, fault, .. } = run_figures(context, state, replica.holder, vm).await.ok()??;
     let has_started = state.vm(vm).test.is_some() && Step::of(&step).is_some_and(|step| !step.is_starting());
     fault.filter(|fault| !has_started || fault.code == MISSING_AT_REPLICA)
 }
 
 /// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.
-async fn replica_runs(parts: &Parts, state: &State, replica: &Replica) -> ControlAnswer {
+async fn replica_runs(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
-        let kept_by = obstacle(parts, state, replica).await.or_else(|| barred::paused(replica));
+        let kept_by = obstacle(context, state, replica).await.or_else(|| barred::paused(replica));
         return kept_by.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
-    let Ok(Some(figures)) = run_figures(parts, state, promotion.holder, vm).await else {
+    let Ok(Some(figures)) = run_figures(context, state, promotion.holder, vm).await else {
         return ControlAnswer::Runs(None);
     };
     match not_running(replica, promotion, &figures) {
@@ -156,11 +161,11 @@ async fn replica_runs(parts: &Parts, state: &State, replica: &Replica) -> Contro
 }
 
 /// Whether the VM, replicated between `from` and this cluster, runs here: `None` if that is not known.
-pub async fn runs(parts: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
-    let node = &parts.node;
+pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
+    let node = &context.node;
     let state = node.state();
     if let Some(replica) = state.replicas.get(&vm).filter(|replica| replica.primary == *from) {
-        return replica_runs(parts, &state, replica).await;
+        return replica_runs(context, &state, replica).await;
     }
     let may_ask = |primary: &&Primary| primary.to == *from || state.has_idle_replica(vm, from);
     let Some(primary) = state.primaries.get(&vm).filter(may_ask) else {

@@ -15,12 +15,12 @@ use crate::decide::keep::placement::{self, PlacementRequest};
 use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
 use crate::failover::two_versions::divergence::{obey, stands};
 use crate::node::sight;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::absent;
 use landfall_api::events::Happening;
 
-async fn commit(parts: &Parts, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    obey(&parts.node, vm, step).await
+async fn commit(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+    obey(&context.node, vm, step).await
 }
 
 /// What the cluster that runs a VM asks of this one.
@@ -38,23 +38,23 @@ pub struct ReturnRequest {
 
 /// `from` runs the VM and asks this cluster to keep a replica. Answers with all obstacles; none if the replica is kept,
 /// or could be.
-pub async fn retain_replica(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
-    match carry_out(parts, from, asked).await {
+pub async fn retain_replica(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
+    match carry_out(context, from, asked).await {
         Ok(blockers) => ControlAnswer::Return { blockers },
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
+async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
     let ReturnRequest { vm, back, parent, check } = asked;
-    follow_branch(parts, from, asked).await?;
-    let state = parts.node.state();
+    follow_branch(context, from, asked).await?;
+    let state = context.node.state();
     let kept = state.replicas.get(&vm).is_some_and(|replica| replica.primary == *from);
     if kept && state.lineage(vm) == Some(back.id) {
         return Ok(Vec::new());
     }
-    if state.level >= HISTORY_SINCE && state.may_be_gone(vm) && absent(&parts.node, &[vm]).await == Some(vec![vm]) {
-        return take_first_copy(parts, from, asked).await;
+    if state.level >= HISTORY_SINCE && state.may_be_gone(vm) && absent(&context.node, &[vm]).await == Some(vec![vm]) {
+        return take_first_copy(context, from, asked).await;
     }
     let mut blockers = state.return_blockers(vm, back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);
@@ -62,11 +62,11 @@ async fn carry_out(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<V
         if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
             return Ok(vec![suspect]);
         }
-        match release::runs(parts, from, vm).await {
+        match release::runs(context, from, vm).await {
             // The order comes from where the VM runs, and nothing runs here: this branch gives way to it.
             ControlAnswer::Runs(Some(false)) => {
                 if !check && blockers.len() == 1 {
-                    give_way(parts, from, asked).await?;
+                    give_way(context, from, asked).await?;
                 } else {
                     blockers.retain(|blocker| !not_yielded(blocker));
                 }
@@ -82,24 +82,24 @@ async fn carry_out(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<V
     if check || !blockers.is_empty() {
         return Ok(blockers);
     }
-    commit(parts, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
+    commit(context, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
     let message = format!("{from} runs VM {vm}: this site keeps its replica on the host that has its old disks");
-    parts.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&parts.node.name));
+    context.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&context.node.name));
     Ok(Vec::new())
 }
 
 /// Only the site that runs a VM asks for its replica. If another site has reported the branch, `from` takes its place.
-async fn follow_branch(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
-    let (vm, state) = (asked.vm, parts.node.state());
+async fn follow_branch(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
+    let (vm, state) = (asked.vm, context.node.state());
     let known = state.vm(vm).rival.filter(|known| known.id == asked.back.id && state.may_claim_branch(vm, from));
     let Some(known) = known else { return Ok(()) };
-    commit(parts, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
+    commit(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
 }
 
 /// No node has the old copy, so the replica begins empty.
-async fn take_first_copy(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
+async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
     let ReturnRequest { vm, back, parent, check } = asked;
-    let (node, state) = (&parts.node, parts.node.state());
+    let (node, state) = (&context.node, context.node.state());
     let blockers = state.empty_return_blockers(vm, back.id, parent, from);
     if check || !blockers.is_empty() {
         return Ok(blockers);
@@ -143,11 +143,11 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
 }
 
 /// Decides that the other branch is kept. The node that has the VM makes sure that it is off, and gives up the right.
-async fn give_way(parts: &Parts, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
+async fn give_way(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
     let ReturnRequest { vm, back, parent, .. } = asked;
     let rival = rival(from, back.id, parent, back.point);
-    commit(parts, vm, FailoverStep::Branch(Box::new(rival))).await?;
-    commit(parts, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
+    commit(context, vm, FailoverStep::Branch(Box::new(rival))).await?;
+    commit(context, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
 }
 
 fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
@@ -156,14 +156,14 @@ fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: Point
 
 /// `from` runs a branch of a VM of this cluster.
 pub async fn branch(
-    parts: &Parts,
+    context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
     id: PromotionId,
     parent: Option<PromotionId>,
     point: PointName,
 ) -> ControlAnswer {
-    let state = parts.node.state();
+    let state = context.node.state();
     if state.vm(vm).rival.is_some_and(|known| known.id == id) {
         return ControlAnswer::Done;
     }
@@ -171,11 +171,11 @@ pub async fn branch(
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     let name = primary.vm.name.clone();
-    match commit(parts, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
+    match commit(context, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
         Ok(()) => {
             let message = format!("{from} has run {name} since an unplanned failover: the VM now has two versions");
-            let event = Happening::critical("failover_branch", message).vm(vm).node(&parts.node.name);
-            parts.node.events.record(event);
+            let event = Happening::critical("failover_branch", message).vm(vm).node(&context.node.name);
+            context.node.events.record(event);
             ControlAnswer::Done
         }
         Err(refusal) => ControlAnswer::Refused(refusal),
@@ -183,24 +183,24 @@ pub async fn branch(
 }
 
 /// The branch that this cluster runs of a VM of `from`, if it does.
-pub fn branch_of(parts: &Parts, from: &Fqdn, vm: VmId) -> ControlAnswer {
-    let state = parts.node.state();
+pub fn branch_of(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
+    let state = context.node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
     let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| stands(promotion));
     ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
 }
 
 /// `from` keeps its own branch of the VM, or only asks what became of this cluster's: `Declined` once that is over.
-pub async fn abandon(parts: &Parts, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
-    match became(&parts.node.state(), from, vm, id, look) {
+pub async fn abandon(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
+    match became(&context.node.state(), from, vm, id, look) {
         // This answer is final, so it must not rest on local state, which may be older than the branch.
-        HandOff::Declined => match parts.node.proposer.commit(Command::Probe).await {
-            Ok(_) => ControlAnswer::HandOff(became(&parts.node.state(), from, vm, id, look)),
+        HandOff::Declined => match context.node.proposer.commit(Command::Probe).await {
+            Ok(_) => ControlAnswer::HandOff(became(&context.node.state(), from, vm, id, look)),
             Err(refusal) => ControlAnswer::Refused(refusal),
         },
         HandOff::Open if !look => {
             let step = FailoverStep::Abandon { id, decided_there: true };
-            let committed = commit(parts, vm, step).await;
+            let committed = commit(context, vm, step).await;
             committed.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::HandOff(HandOff::Taken))
         }
         stands => ControlAnswer::HandOff(stands),
@@ -231,13 +231,13 @@ fn has_moved_in(state: &State, vm: VmId) -> bool {
 }
 
 /// `from` runs the branch that is kept: this cluster's gives way.
-pub async fn give_up(parts: &Parts, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
-    let state = parts.node.state();
+pub async fn give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
+    let state = context.node.state();
     let named = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
     if !named {
         return ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string()));
     }
-    match commit(parts, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
+    match commit(context, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
         Ok(()) => ControlAnswer::Done,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }

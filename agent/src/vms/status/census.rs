@@ -19,7 +19,7 @@ use crate::node::question::Question;
 use crate::node::sight;
 use crate::node::targets::control_target;
 use crate::node::vm_list;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 
 /// How long a node may take to report what it knows of a VM.
@@ -151,19 +151,19 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
 }
 
 /// What `member` knows of `vm`; `None` if it does not answer.
-pub(crate) async fn figures(parts: &Parts, member: MemberId, vm: VmId) -> Option<Figures> {
-    let node = &parts.node;
+pub(crate) async fn figures(context: &AgentContext, member: MemberId, vm: VmId) -> Option<Figures> {
+    let node = &context.node;
     if member == node.me {
-        return Some(parts.figures(vm).await);
+        return Some(context.figures(vm).await);
     }
     question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
 }
 
 /// What `member` has of the replica of `vm`; `None` if it does not answer. A busy node is not called silent.
-pub(crate) async fn replica_at(parts: &Parts, member: MemberId, vm: VmId) -> Option<HolderFigures> {
-    let node = &parts.node;
+pub(crate) async fn replica_at(context: &AgentContext, member: MemberId, vm: VmId) -> Option<HolderFigures> {
+    let node = &context.node;
     if member == node.me {
-        return parts.replicas.figures(vm).await;
+        return context.replicas.figures(vm).await;
     }
     let (question, mut view) = (question::figures(vm), node.view.clone());
     let missed = async {
@@ -179,17 +179,17 @@ pub(crate) async fn replica_at(parts: &Parts, member: MemberId, vm: VmId) -> Opt
 
 /// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
 /// and answer.
-pub(crate) async fn copies(parts: &Parts, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
-    let all = figures_of_copies(parts, replica).await.into_iter();
+pub(crate) async fn copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = figures_of_copies(context, replica).await.into_iter();
     all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
 }
 
 /// All that those nodes say of it.
-pub(crate) async fn figures_of_copies(parts: &Parts, replica: &Replica) -> Vec<(MemberId, Figures)> {
-    let view = parts.node.view.borrow().clone();
-    let up = |member: MemberId| member == parts.node.me || view.get(&member).is_some_and(|seen| seen.live);
+pub(crate) async fn figures_of_copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
+    let view = context.node.view.borrow().clone();
+    let up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
-    let asked = others.map(|member| async move { Some((member, figures(parts, member, replica.vm.id).await?)) });
+    let asked = others.map(|member| async move { Some((member, figures(context, member, replica.vm.id).await?)) });
     join_all(asked).await.into_iter().flatten().collect()
 }
 

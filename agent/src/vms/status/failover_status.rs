@@ -14,7 +14,7 @@ use crate::decide::vms::view;
 use crate::failover::test_vm;
 use crate::node::vm_list;
 use crate::vms::actions::proofs::percent_behind;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWord};
 use landfall_api::shapes::next::Phase;
@@ -25,20 +25,20 @@ use landfall_store::state::VmRecord;
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// How far the failover of a VM is.
-pub async fn status(parts: &Parts, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
-    let id = resolve(&parts.node, vm).await?;
-    Ok(with_next_step(parts, id).await)
+pub async fn status(context: &AgentContext, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
+    let id = resolve(&context.node, vm).await?;
+    Ok(with_next_step(context, id).await)
 }
 
 /// As [`status_of`], with the VM's phase and next step.
-pub(crate) async fn with_next_step(parts: &Parts, vm: VmId) -> FailoverStatus {
-    let state = parts.node.state();
+pub(crate) async fn with_next_step(context: &AgentContext, vm: VmId) -> FailoverStatus {
+    let state = context.node.state();
     let record = state.vm(vm);
     let (mut status, shown, verified_percent, kept) = tokio::join!(
-        status_of(parts, vm),
-        super::of_replicated(parts, vm, false),
-        percent_behind(parts, &record),
-        super::history::branches(parts, vm)
+        status_of(context, vm),
+        super::of_replicated(context, vm, false),
+        percent_behind(context, &record),
+        super::history::branches(context, vm)
     );
     // A holder of an older version names its branches only with its points.
     status.branches.extend(kept.into_iter().map(|kept| kept.branch));
@@ -48,8 +48,8 @@ pub(crate) async fn with_next_step(parts: &Parts, vm: VmId) -> FailoverStatus {
     FailoverStatus { phase, next, verified_percent, ..status }
 }
 
-pub(crate) async fn status_of(parts: &Parts, vm: VmId) -> FailoverStatus {
-    let state = parts.node.state();
+pub(crate) async fn status_of(context: &AgentContext, vm: VmId) -> FailoverStatus {
+    let state = context.node.state();
     let record = state.vm(vm);
     let mut status = FailoverStatus {
         uuid: vm,
@@ -76,7 +76,7 @@ pub(crate) async fn status_of(parts: &Parts, vm: VmId) -> FailoverStatus {
         next: None,
     };
     let at = describe(&state, &record, &mut status);
-    let copy_at = async |member| census::figures(parts, member, vm).await.and_then(|figures| figures.holder);
+    let copy_at = async |member| census::figures(context, member, vm).await.and_then(|figures| figures.holder);
     let receiver = record.replica.map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,
@@ -85,7 +85,7 @@ pub(crate) async fn status_of(parts: &Parts, vm: VmId) -> FailoverStatus {
     status.branches = copy.iter().flat_map(|copy| &copy.branches).map(ToString::to_string).collect();
     let Some(member) = at else { return status };
     status.node = Some(name(&state, member));
-    match figures(parts, &state, member, vm).await {
+    match figures(context, &state, member, vm).await {
         Ok(Some(figures)) => {
             status.step = view::step(&record, Some(&figures)).to_owned();
             status.fault = figures.fault.map(Into::into);
@@ -156,8 +156,13 @@ fn branch(rival: &Rival) -> FailoverBranch {
 }
 
 /// What `member` does for the failover of `vm`; refused if it does not answer.
-async fn figures(parts: &Parts, state: &State, member: MemberId, vm: VmId) -> Result<Option<RunFigures>, Refusal> {
-    release::run_figures(parts, state, member, vm).await.map_err(|silent| {
+async fn figures(
+    context: &AgentContext,
+    state: &State,
+    member: MemberId,
+    vm: VmId,
+) -> Result<Option<RunFigures>, Refusal> {
+    release::run_figures(context, state, member, vm).await.map_err(|silent| {
         let node = name(state, member);
         let remedy = match state.vm(vm).is_failed_over() {
             true => back_or_lost(state, &node, vm),
@@ -168,12 +173,12 @@ async fn figures(parts: &Parts, state: &State, member: MemberId, vm: VmId) -> Re
 }
 
 /// Whether any node that answers still has the VM of a test.
-pub(crate) async fn lists(parts: &Parts, state: &State, vm: VmId) -> bool {
+pub(crate) async fn lists(context: &AgentContext, state: &State, vm: VmId) -> bool {
     for member in state.members.values().filter(|member| !member.witness) {
-        let listed = if member.id == parts.node.me {
-            parts.node.vms.local()
+        let listed = if member.id == context.node.me {
+            context.node.vms.local()
         } else {
-            match vm_list::of_member(&parts.node, member.id, FIGURES_DEADLINE).await {
+            match vm_list::of_member(&context.node, member.id, FIGURES_DEADLINE).await {
                 Some(listed) => listed,
                 None => continue,
             }

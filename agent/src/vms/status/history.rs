@@ -15,7 +15,7 @@ use super::census::ask;
 use crate::decide::keep::former::stand_in;
 use crate::decide::vms::verb::no_replica;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// How long a node may take to list its points: it opens their folder first.
 const POINTS_DEADLINE: Duration = Duration::from_secs(10);
@@ -23,11 +23,11 @@ const POINTS_DEADLINE: Duration = Duration::from_secs(10);
 const BRANCHES_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// The points that former replicas of `vm` have left, each with its stand-in. Those on the VM's own node come first.
-pub(crate) async fn former(parts: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub(crate) async fn former(context: &AgentContext, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
+    let (node, state) = (&context.node, context.node.state());
     let at = async |member: &Member| {
         let (storage, mut points) = if member.id == node.me {
-            parts.replicas.former_points(vm).await.ok()?
+            context.replicas.former_points(vm).await.ok()?
         } else {
             match ask(node, member, &question::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE).await.ok()? {
                 MemberAnswer::Former(_, storage, points) => (storage, points),
@@ -45,8 +45,12 @@ pub(crate) async fn former(parts: &Parts, vm: VmId) -> Vec<(Replica, Vec<Point>)
 }
 
 /// The first of those that has the point `asked`. No point is taken by default: the newest may be months old.
-pub(crate) async fn former_with(parts: &Parts, vm: VmId, asked: Option<u64>) -> Result<(Replica, Vec<Point>), Refusal> {
-    let mut found = former(parts, vm).await;
+pub(crate) async fn former_with(
+    context: &AgentContext,
+    vm: VmId,
+    asked: Option<u64>,
+) -> Result<(Replica, Vec<Point>), Refusal> {
+    let mut found = former(context, vm).await;
     if found.is_empty() {
         return Err(no_replica(vm));
     }
@@ -62,11 +66,11 @@ pub(crate) async fn former_with(parts: &Parts, vm: VmId, asked: Option<u64>) -> 
 }
 
 /// The branches of `vm` on all nodes that answer.
-pub(crate) async fn branches(parts: &Parts, vm: VmId) -> Vec<BranchStatus> {
-    let (node, state) = (&parts.node, parts.node.state());
+pub(crate) async fn branches(context: &AgentContext, vm: VmId) -> Vec<BranchStatus> {
+    let (node, state) = (&context.node, context.node.state());
     let at = async |member: &Member| {
         let kept = if member.id == node.me {
-            tokio::time::timeout(BRANCHES_DEADLINE, parts.replicas.branches_of(vm)).await.ok()?.ok()?
+            tokio::time::timeout(BRANCHES_DEADLINE, context.replicas.branches_of(vm)).await.ok()?.ok()?
         } else {
             match ask(node, member, &question::member(MemberRequest::Branches(Form, vm)), BRANCHES_DEADLINE)
                 .await

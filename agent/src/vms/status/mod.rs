@@ -24,18 +24,18 @@ use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, view};
 use crate::failover::test_vm;
 use crate::node::vm_side::TEST_VM;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
 use landfall_api::shapes::words::Activity;
 use landfall_vm::naming;
 
 /// The VMs of this cluster, by name.
-pub async fn list(parts: &Parts) -> Vec<VmStatus> {
-    let node = &parts.node;
+pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
+    let node = &context.node;
     let state = node.state();
-    let primaries = join_all(state.primaries.values().map(|primary| primary_status(parts, &state, primary, false)));
-    let replicas = join_all(state.replicas.values().map(|replica| replica_status(parts, &state, replica, false)));
+    let primaries = join_all(state.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
+    let replicas = join_all(state.replicas.values().map(|replica| replica_status(context, &state, replica, false)));
     let (primaries, replicas, census) = tokio::join!(primaries, replicas, census(node));
     let idle = census
         .local
@@ -63,12 +63,12 @@ fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
 }
 
 /// One VM, if it is replicated. `is_down`: an operator considers it down, whatever the nodes report.
-pub(crate) async fn of_replicated(parts: &Parts, vm: VmId, is_down: bool) -> Option<VmStatus> {
-    let state = parts.node.state();
+pub(crate) async fn of_replicated(context: &AgentContext, vm: VmId, is_down: bool) -> Option<VmStatus> {
+    let state = context.node.state();
     let record = state.vm(vm);
     match record.primary {
-        Some(primary) => Some(primary_status(parts, &state, primary, is_down).await.0),
-        None => Some(replica_status(parts, &state, record.replica?, is_down).await.0),
+        Some(primary) => Some(primary_status(context, &state, primary, is_down).await.0),
+        None => Some(replica_status(context, &state, record.replica?, is_down).await.0),
     }
 }
 
@@ -117,15 +117,15 @@ fn blank(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, next }
 }
 
 pub(crate) async fn primary_status(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     primary: &Primary,
     is_down: bool,
 ) -> (VmStatus, Option<SenderFigures>) {
     let vm = state.vm(primary.vm.id);
-    let sender = async { figures(parts, primary.sender?, vm.id).await?.sender };
-    let (sender, mut reports) = tokio::join!(sender, reports::of(parts, state, &vm));
-    let now = parts.node.outside.clock.wall();
+    let sender = async { figures(context, primary.sender?, vm.id).await?.sender };
+    let (sender, mut reports) = tokio::join!(sender, reports::of(context, state, &vm));
+    let now = context.node.outside.clock.wall();
     let receiver = sender.as_ref().and_then(|sender| receiver(state, &primary.to, sender));
     let names = |member| name(state, member);
     let verdict = health::of_primary(primary, sender.as_ref(), receiver.as_deref(), names, now);
@@ -161,19 +161,19 @@ pub(crate) async fn primary_status(
 }
 
 async fn replica_status(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     replica: &Replica,
     is_down: bool,
 ) -> (VmStatus, Option<HolderFigures>) {
     let vm = state.vm(replica.vm.id);
-    let asked = figures(parts, replica.receiver(), vm.id);
+    let asked = figures(context, replica.receiver(), vm.id);
     let (holder, copies, mut reports) =
-        tokio::join!(asked, figures_of_copies(parts, replica), reports::of(parts, state, &vm));
+        tokio::join!(asked, figures_of_copies(context, replica), reports::of(context, state, &vm));
     let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
     let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
     let holder = holder.and_then(|figures| figures.holder);
-    let now = parts.node.outside.clock.wall();
+    let now = context.node.outside.clock.wall();
     let copies =
         copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
     let nodes = ReplicaReports { holder, copies, possible: possible_copies(state) };
@@ -226,19 +226,19 @@ async fn replica_status(
 }
 
 /// One VM, with where its files are.
-pub async fn show(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let mut shown = described(parts, vm).await?;
-    let (notes, ()) = tokio::join!(notes::of(&parts.node, shown.status.uuid), places::add(parts, &mut shown));
+pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let mut shown = described(context, vm).await?;
+    let (notes, ()) = tokio::join!(notes::of(&context.node, shown.status.uuid), places::add(context, &mut shown));
     shown.notes.extend(notes);
     Ok(shown)
 }
 
-async fn described(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let node = &parts.node;
+async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let node = &context.node;
     let state = node.state();
     let id = resolve(node, vm).await?;
     if let Some(primary) = state.primaries.get(&id) {
-        let (status, sender) = primary_status(parts, &state, primary, false).await;
+        let (status, sender) = primary_status(context, &state, primary, false).await;
         let running = census(node).await.local.get(&id).map(|(_, vm)| vm.running);
         return Ok(VmDetail {
             vm_state: running.map(|running| if running { VmState::Running } else { VmState::Stopped }),
@@ -272,12 +272,12 @@ async fn described(parts: &Parts, vm: &VmSelector) -> Result<VmDetail, Refusal> 
             bandwidth_limit: primary.limit.clone(),
             excluded_disks: primary.excluded.clone(),
             rivals: primary.rivals.iter().map(|member| name(&state, *member)).collect(),
-            passed_over: parts.placements.of(id).unwrap_or_else(|| parts.senders.passed_over(id)),
+            passed_over: context.placements.of(id).unwrap_or_else(|| context.senders.passed_over(id)),
             ..detail(&primary.vm, status)
         });
     }
     if let Some(replica) = state.replicas.get(&id) {
-        let (status, holder) = replica_status(parts, &state, replica, false).await;
+        let (status, holder) = replica_status(context, &state, replica, false).await;
         let running =
             state.vm(id).is_failed_over() && census(node).await.local.get(&id).is_some_and(|(_, vm)| vm.running);
         return Ok(VmDetail {

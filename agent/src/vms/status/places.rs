@@ -9,7 +9,7 @@ use landfall_proto::model::Member;
 
 use super::census::ask;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use landfall_api::shapes::places::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;
 
@@ -19,26 +19,26 @@ const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 /// What one node said, or why it said nothing.
 type NodeFiles = (NodeName, Result<VmFiles, String>);
 
-pub(crate) async fn files_at(parts: &Parts, member: &Member, vm: VmId) -> Result<VmFiles, String> {
-    if member.id == parts.node.me {
-        return Ok(parts.replicas.files_of(vm).await);
+pub(crate) async fn files_at(context: &AgentContext, member: &Member, vm: VmId) -> Result<VmFiles, String> {
+    if member.id == context.node.me {
+        return Ok(context.replicas.files_of(vm).await);
     }
-    ask(&parts.node, member, &question::files(vm), FILES_DEADLINE).await
+    ask(&context.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
 /// The images that `vm` uses at `node`; none if the node cannot report them.
-pub(crate) async fn images(parts: &Parts, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
-    let state = parts.node.state();
+pub(crate) async fn images(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
+    let state = context.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
-    files_at(parts, member, vm).await.map(|files| files.images).unwrap_or_default()
+    files_at(context, member, vm).await.map(|files| files.images).unwrap_or_default()
 }
 
 /// Adds to what is shown of a VM where its files are.
-pub(crate) async fn add(parts: &Parts, shown: &mut VmDetail) {
-    let (state, vm) = (parts.node.state(), shown.status.uuid);
+pub(crate) async fn add(context: &AgentContext, shown: &mut VmDetail) {
+    let (state, vm) = (context.node.state(), shown.status.uuid);
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), files_at(parts, member, vm).await) });
-    take_in(join_all(asked).await, &parts.node.name, shown);
+    let asked = hosts.map(|member| async { (member.node.clone(), files_at(context, member, vm).await) });
+    take_in(join_all(asked).await, &context.node.name, shown);
 }
 
 /// Merges the nodes' reports. If several nodes have images, those of the VM's node count.

@@ -12,25 +12,25 @@ use crate::decide::vms::next_step::{Observed, WayBack};
 use crate::decide::vms::view::Reports;
 use crate::failover::ask_to_keep;
 use crate::vms::actions::proofs::percent_behind;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{run_figures, runs};
 
 /// How long the other site may take: it asks the node that has the VM's old copy, and `vm list` waits for it.
 const WAY_BACK_DEADLINE: Duration = Duration::from_secs(3);
 
 /// What is reported of the VM's failover. Nobody is asked on a quiet day.
-pub(super) async fn of(parts: &Parts, state: &State, vm: &VmRecord<'_>) -> Reports {
-    let silent_since = vm.peer().and_then(|peer| parts.watch.silent_since(peer));
+pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
+    let silent_since = vm.peer().and_then(|peer| context.watch.silent_since(peer));
     let run = async {
         let departing = || vm.departure.and(vm.primary)?.sender;
         let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
-        run_figures(parts, state, member, vm.id).await.ok()?
+        run_figures(context, state, member, vm.id).await.ok()?
     };
     let way_back = async {
         let promotion = vm.promotion.filter(|_| WayBack::matters(vm))?;
         // A site that has just come back counts as silent for some seconds more, so it is asked, but not waited for.
         let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
-        match timeout(deadline, ask_to_keep(&parts.node, state, vm.id, promotion, true)).await.ok()? {
+        match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {
             Ok(blockers) => Some((blockers.iter().any(|one| one.code == "primary_runs"), WayBack::of(blockers))),
             Err(refusal) if refusal.class == landfall_proto::Class::Unreachable => None,
             Err(refusal) => Some((false, WayBack::Blocked(refusal))),
@@ -38,16 +38,16 @@ pub(super) async fn of(parts: &Parts, state: &State, vm: &VmRecord<'_>) -> Repor
     };
     let old_copy_runs = async {
         let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
-        runs(parts, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
+        runs(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
     let (run, way_back, verified_percent, runs_here) =
-        tokio::join!(run, way_back, percent_behind(parts, vm), old_copy_runs);
+        tokio::join!(run, way_back, percent_behind(context, vm), old_copy_runs);
     let (runs_there, way_back) = way_back.unwrap_or_default();
     let seen = Observed { way_back, verified_percent, ..Observed::default() };
     Reports { seen, run, silent_since, runs_twice: runs_here || runs_there, ..Reports::default() }
 }
 
 /// The next step of a VM that an operator considers down, as a remedy.
-pub(crate) async fn if_down(parts: &Parts, vm: VmId) -> Option<String> {
-    Some(super::of_replicated(parts, vm, true).await?.next?.sentence)
+pub(crate) async fn if_down(context: &AgentContext, vm: VmId) -> Option<String> {
+    Some(super::of_replicated(context, vm, true).await?.next?.sentence)
 }

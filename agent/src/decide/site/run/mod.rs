@@ -18,7 +18,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
-use crate::decide::failover::debt;
+use crate::decide::failover::pending_start;
 use crate::decide::operations::causes::span;
 use crate::decide::vms::reason::CHECK_LOG;
 use crate::decide::vms::verb::runs_from_later;
@@ -216,7 +216,7 @@ impl Situation<'_> {
 
     /// Why `row` is given up, if its VM has been shutting down or off for too long.
     fn overdue(&self, row: &RunVm) -> Option<Refusal> {
-        debt::overdue(self.state, row.vm, debt::Now { time: self.now, minute_ms: self.minute_ms })
+        pending_start::overdue(self.state, row.vm, pending_start::Now { time: self.now, minute_ms: self.minute_ms })
     }
 
     fn at(&self, row: &RunVm, step: RunStep) -> Progress {

@@ -13,7 +13,7 @@ use crate::failover::leaving::there::{There, ask_there};
 use crate::failover::test_vm;
 use crate::node::peers::first_answer;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 use crate::vms::status::failover_status::{lists, status_of};
 use crate::vms::status::of_replicated;
@@ -32,26 +32,31 @@ const PASSING: [&str; 5] = ["node_silent", "vm_service_silent", "vm_service_unre
 const TEST_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Waits until a step has had its effect.
-pub(super) async fn wait(parts: &Parts, vm: VmId, step: &FailoverStep, wait: WaitSeconds) -> Result<(), Refusal> {
+pub(super) async fn wait(
+    context: &AgentContext,
+    vm: VmId,
+    step: &FailoverStep,
+    wait: WaitSeconds,
+) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let (mut missing, mut failing_since) = (None, None);
     loop {
-        let state = parts.node.state();
-        let status = status_of(parts, vm).await;
+        let state = context.node.state();
+        let status = status_of(context, vm).await;
         let (record, at) = (state.vm(vm), Step::of(&status.step));
         let runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         let done = match step {
             // The status tells of the VM itself.
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
-                census(&parts.node).await.local.get(&test_vm(*id)).is_some_and(|(_, test)| test.running == runnable)
+                census(&context.node).await.local.get(&test_vm(*id)).is_some_and(|(_, test)| test.running == runnable)
             }
             FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
                 at == Some(if runnable { Step::Running } else { Step::Stopped })
             }
-            FailoverStep::EndTest { id } => !lists(parts, &state, test_vm(*id)).await,
+            FailoverStep::EndTest { id } => !lists(context, &state, test_vm(*id)).await,
             FailoverStep::Depart { id } => {
-                missing = runs_there(parts, &state, vm, *id).await?;
+                missing = runs_there(context, &state, vm, *id).await?;
                 missing.is_none()
             }
             FailoverStep::Recall { .. } => record.departure.is_none(),
@@ -67,7 +72,7 @@ pub(super) async fn wait(parts: &Parts, vm: VmId, step: &FailoverStep, wait: Wai
             // This cluster's branch was kept: a reversal is refused until the other one is off.
             FailoverStep::Start { .. } => {
                 missing = Some("the VM still runs at the other site".to_owned());
-                !runs_at_primary(parts, &state, vm).await
+                !runs_at_primary(context, &state, vm).await
             }
             _ => true,
         };
@@ -92,7 +97,7 @@ pub(super) async fn wait(parts: &Parts, vm: VmId, step: &FailoverStep, wait: Wai
             return Err(not_started(vm, fault));
         }
         if Instant::now() >= deadline {
-            let next = of_replicated(parts, vm, false).await.and_then(|shown| shown.next);
+            let next = of_replicated(context, vm, false).await.and_then(|shown| shown.next);
             let awaited = next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence);
             let why = status.fault.map(|fault| fault.message).or(awaited).or(missing);
             let why = why.unwrap_or_else(|| format!("it is {}", status.step));
@@ -109,18 +114,23 @@ fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
         .remedy(format!("{first}It is tried again until `landfall failover test {vm} --stop`"))
 }
 
-async fn runs_at_primary(parts: &Parts, state: &State, vm: VmId) -> bool {
+async fn runs_at_primary(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
         return false;
     };
-    matches!(first_answer(&parts.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
+    matches!(first_answer(&context.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
 }
 
 /// What a planned failover still lacks: that the VM runs at the other cluster. Refused if it runs here again.
-async fn runs_there(parts: &Parts, state: &State, vm: VmId, id: PromotionId) -> Result<Option<String>, Refusal> {
+async fn runs_there(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    id: PromotionId,
+) -> Result<Option<String>, Refusal> {
     // By now its replication may be reversed: then it runs there.
     let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
-    let there = || ask_there(&parts.node, state, primary);
+    let there = || ask_there(&context.node, state, primary);
     let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
     let Some(departure) = departure else {
         let message = format!("{} did not take {}, which runs here again", primary.to, primary.vm.name);

@@ -12,7 +12,7 @@ use super::{Prepared, blank, choose, judge, no_point, sound};
 use crate::decide::vms::verb::{self, Choice, HISTORY_SINCE};
 use crate::node::levels::known_everywhere;
 use crate::vms::actions::rewinding;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::name;
 use crate::vms::status::history::former_with;
@@ -26,22 +26,22 @@ pub(super) fn is_meant(state: &State, vm: VmId, request: &FailoverRequest) -> bo
 }
 
 pub(super) async fn prepare(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
     prepared: &mut Prepared,
 ) -> Result<(), Refusal> {
     let (replica, points) = match state.replicas.get(&vm) {
-        Some(replica) => (replica.clone(), release::holder_of(parts, state, replica).await?.points),
-        None => former_with(parts, vm, request.point).await?,
+        Some(replica) => (replica.clone(), release::holder_of(context, state, replica).await?.points),
+        None => former_with(context, vm, request.point).await?,
     };
-    known_everywhere(&parts.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| no_point(&points, request.point))?;
     let (vm_name, number) = (&replica.vm.name, point.sequence);
-    choose(parts, &replica, &points, point, prepared).await;
+    choose(context, &replica, &points, point, prepared).await;
     prepared.plan.node = Some(name(state, replica.holder));
     prepared.plan.steps = match request.action {
         FailoverAction::Test => vec![format!("start point {number} as '{vm_name} - Test', without a network")],
@@ -91,14 +91,14 @@ pub(super) fn step(
 }
 
 /// What starts `vm`, which is at this site, again from its point `number`. With `proves`, that point is read back first.
-pub(crate) async fn rewind(parts: &Parts, vm: VmId, number: u64, proves: bool) -> Result<Rewind, Refusal> {
-    let state = parts.node.state();
+pub(crate) async fn rewind(context: &AgentContext, vm: VmId, number: u64, proves: bool) -> Result<Rewind, Refusal> {
+    let state = context.node.state();
     let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
-    let mut prepared = blank(parts, &state, vm, &request);
-    Box::pin(rewinding::make_if_tick(parts, vm, Some(number))).await?;
-    prepare(parts, &state, vm, &request, &mut prepared).await?;
+    let mut prepared = blank(context, &state, vm, &request);
+    Box::pin(rewinding::make_if_tick(context, vm, Some(number))).await?;
+    prepare(context, &state, vm, &request, &mut prepared).await?;
     if let Some((point, member)) = prepared.chosen.as_ref().zip(prepared.to_prove).filter(|_| proves) {
-        sound::prove(parts, vm, member, point, &request).await?;
+        sound::prove(context, vm, member, point, &request).await?;
     }
     let Choice { fresh: id, point, loss, .. } = prepared.choice;
     let (point, Replica { holder: node, storage, trust_group, .. }) =

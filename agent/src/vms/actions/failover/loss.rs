@@ -9,13 +9,19 @@ use landfall_proto::planted::{self, Bug};
 use super::Prepared;
 use crate::decide::failover::{bytes_after, loss};
 use crate::vms::actions::rewinding;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// Takes `point`, one of the `points` of `replica`.
-pub(super) async fn choose(parts: &Parts, replica: &Replica, points: &[Point], point: &Point, prepared: &mut Prepared) {
-    prepared.choice.loss = loss(points, point, parts.node.outside.clock.wall().0);
+pub(super) async fn choose(
+    context: &AgentContext,
+    replica: &Replica,
+    points: &[Point],
+    point: &Point,
+    prepared: &mut Prepared,
+) {
+    prepared.choice.loss = loss(points, point, context.node.outside.clock.wall().0);
     let has_newer = points.iter().any(|other| other.sequence > point.sequence);
-    if has_newer && let Some(bytes) = Box::pin(ticks_after(parts, replica, point)).await {
+    if has_newer && let Some(bytes) = Box::pin(ticks_after(context, replica, point)).await {
         prepared.choice.loss.bytes = bytes;
     }
     if planted::is(Bug::LossNotAnnounced) {
@@ -30,10 +36,10 @@ pub(super) async fn choose(parts: &Parts, replica: &Replica, points: &[Point], p
 }
 
 /// What the ticks after `point` have changed, if the trail has all of them.
-async fn ticks_after(parts: &Parts, replica: &Replica, point: &Point) -> Option<u64> {
-    parts.node.state().rewind_span()?;
+async fn ticks_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
+    context.node.state().rewind_span()?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
-    match rewinding::ask(parts, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
+    match rewinding::ask(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
         Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),
         _ => None,
     }

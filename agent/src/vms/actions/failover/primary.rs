@@ -11,14 +11,20 @@ use crate::decide::operations::silence;
 use crate::node::heard::is_heard;
 use crate::node::peers;
 use crate::node::question;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 
 /// Asks the primary's site, and puts what that shows into the plan.
-pub(super) async fn ask(parts: &Parts, state: &State, replica: &Replica, force: bool, prepared: &mut Prepared) {
+pub(super) async fn ask(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+    force: bool,
+    prepared: &mut Prepared,
+) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let found = match peers::first_answer(&parts.node, peer, &question::runs(replica.vm.id)).await {
+    let found = match peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await {
         Ok(Ok(Some(true))) if force => Ok(format!("the VM runs at {site}: it will run twice")),
         Ok(Ok(Some(true))) => Err(refusal("primary_runs", format!("{name} runs at {site}, which answers"))
             .remedy("run `landfall failover planned VM` at the primary's site; with --force, the VM runs twice")),
@@ -26,7 +32,7 @@ pub(super) async fn ask(parts: &Parts, state: &State, replica: &Replica, force: 
             Ok(format!("{site} answers, and the VM is off there: a planned failover would lose no data"))
         }
         Ok(_) => Ok(format!("{site} answers, but cannot say whether the VM runs")),
-        Err(_) if !force && is_heard(&parts.node, site, asked_at).await => {
+        Err(_) if !force && is_heard(&context.node, site, asked_at).await => {
             let message = format!(
                 "{site} does not answer requests, but has just sent data to this site: {name} may still run there"
             );
@@ -35,7 +41,7 @@ pub(super) async fn ask(parts: &Parts, state: &State, replica: &Replica, force: 
             ))
         }
         Err(_) => {
-            count_as_dead(parts, site, prepared);
+            count_as_dead(context, site, prepared);
             Ok(format!("{site} does not answer: it is unknown whether the VM is off there"))
         }
     };
@@ -47,8 +53,8 @@ pub(super) async fn ask(parts: &Parts, state: &State, replica: &Replica, force: 
 }
 
 /// Works out the loss if `site` died when it fell silent.
-pub(super) fn count_as_dead(parts: &Parts, site: &Fqdn, prepared: &mut Prepared) {
-    let known = prepared.chosen.as_ref().zip(parts.watch.silent_since(site));
+pub(super) fn count_as_dead(context: &AgentContext, site: &Fqdn, prepared: &mut Prepared) {
+    let known = prepared.chosen.as_ref().zip(context.watch.silent_since(site));
     prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
     prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

@@ -11,14 +11,14 @@ use landfall_store::State;
 use super::{FailoverAction, FailoverRequest, Prepared};
 use crate::decide::keep::points::whole_at;
 use crate::vms::actions::proofs;
-use crate::vms::parts::Parts;
+use crate::vms::context::AgentContext;
 use crate::vms::status::census::{copies, name};
 use landfall_api::events::Happening;
 
 /// Plans the repair of a point with known damage at its holder, if another node has it whole. Otherwise the point is
 /// refused, unless `request` forces it.
 pub(super) async fn plan(
-    parts: &Parts,
+    context: &AgentContext,
     state: &State,
     replica: &Replica,
     held: &HolderFigures,
@@ -26,7 +26,7 @@ pub(super) async fn plan(
     request: &FailoverRequest,
     prepared: &mut Prepared,
 ) {
-    let reports: Vec<_> = copies(parts, replica).await;
+    let reports: Vec<_> = copies(context, replica).await;
     let whole = whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
     let holder = name(state, replica.holder);
     if let Some(other) = whole.first() {
@@ -68,15 +68,15 @@ fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: Failo
 /// Reads the chosen point back at the holder, which repairs it. If damage remains, a node with a whole copy is used. If
 /// there is none, `force` uses the holder's.
 pub(super) async fn prove(
-    parts: &Parts,
+    context: &AgentContext,
     vm: VmId,
     holder: MemberId,
     point: &Point,
     request: &FailoverRequest,
 ) -> Result<(), Refusal> {
-    let starts_first = point.state != PointState::Damaged && starts_first(&parts.node.state(), request.action);
+    let starts_first = point.state != PointState::Damaged && starts_first(&context.node.state(), request.action);
     let read = |member| {
-        proofs::before_failover(parts, vm, member, point, request.wait_seconds, starts_first && member == holder)
+        proofs::before_failover(context, vm, member, point, request.wait_seconds, starts_first && member == holder)
     };
     let refusal = match request.skip_verify {
         // This case arises only for a point with known damage, so no reading is awaited.
@@ -86,10 +86,10 @@ pub(super) async fn prove(
             Err(refusal) => refusal,
         },
     };
-    if Code::of(&refusal) != Some(Code::Damaged) || parts.node.state().has_vm_itself(vm) {
+    if Code::of(&refusal) != Some(Code::Damaged) || context.node.state().has_vm_itself(vm) {
         return Err(refusal);
     }
-    let state = parts.node.state();
+    let state = context.node.state();
     let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     if state.vm(vm).test.is_some() {
         let message = format!("{}, and cannot be repaired while a test reads it", refusal.message);
@@ -97,7 +97,7 @@ pub(super) async fn prove(
             .field("point")
             .remedy(format!("end the test, then repeat the command: `landfall failover test {vm} --stop`")));
     }
-    let reports = copies(parts, replica).await;
+    let reports = copies(context, replica).await;
     for member in whole_at(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice()))) {
         if !request.skip_verify
             && let Err(refusal) = read(member).await
@@ -106,10 +106,10 @@ pub(super) async fn prove(
             continue;
         }
         let command = Command::Handover { vm, epoch: replica.epoch, to: Some(member) };
-        parts.node.proposer.commit(command).await?;
+        context.node.proposer.commit(command).await?;
         let (from, to) = (name(&state, holder), name(&state, member));
         let message = format!("{to} holds the replica of {} now: its point is damaged on {from}", replica.vm.name);
-        parts.node.events.record(Happening::warning("replica_moved", message).vm(vm).node(&to));
+        context.node.events.record(Happening::warning("replica_moved", message).vm(vm).node(&to));
         return Ok(());
     }
     if request.force && !is_copied(replica) { Ok(()) } else { Err(refusal) }

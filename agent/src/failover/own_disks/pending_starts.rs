@@ -17,7 +17,7 @@ use landfall_vm::service::{MIGRATED_AWAY, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::decide::failover::debt::{self, Now, Payment, Seen};
+use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
 use crate::failover::Failover;
 use crate::node::{Node, sightings};
 
@@ -38,18 +38,18 @@ pub(crate) fn now(node: &Node) -> Now {
     Now { time: node.outside.clock.wall(), minute_ms: node.config.testing.minute_ms() }
 }
 
-/// Ends the debt of `vm`, if it has one.
+/// Ends the pending start of `vm`, if it has one.
 pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
-    let Some(by) = node.state().site.debts.get(&vm).map(|debt| debt.by) else { return Ok(()) };
+    let Some(by) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
 }
 
 impl Failover {
-    /// Commits the debt for a `vm` that runs, and is about to be shut down.
+    /// Commits the pending start for a `vm` that runs, and is about to be shut down.
     pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= Level(6)) else { return Ok(()) };
-        let earlier = state.site.debts.get(&vm).map(|debt| debt.by);
+        let earlier = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {
             self.asked_to_stop.lock().insert(vm, Asked { run: report.run, failure: None });
@@ -67,47 +67,49 @@ impl Failover {
         self.node.vms.power(vm, true).await
     }
 
-    fn payment(&self, debt: &Debt, report: &VmReport) -> Payment {
+    fn start_action(&self, pending: &Debt, report: &VmReport) -> StartAction {
         let mut all = self.asked_to_stop.lock();
         let asked = all.entry(report.vm.id).or_insert(Asked { run: report.run, failure: None });
         let seen = match report.state {
             VmState::Stopped if asked.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) => {
-                return Payment::Wait;
+                return StartAction::Wait;
             }
             VmState::Stopped => Seen::Off,
             VmState::Running if report.run == asked.run => Seen::StillRuns,
             VmState::Running => Seen::RunsAgain,
         };
-        debt::payment(debt, seen, now(&self.node))
+        pending_start::start_action(pending, seen, now(&self.node))
     }
 
     /// Whether this node owes the VM of `report` a start, and can act on that now.
     pub(in crate::failover) fn is_start_due(&self, state: &State, report: &VmReport) -> bool {
         let vm = report.vm.id;
-        let Some(debt) = state.site.debts.get(&vm).filter(|_| report.role != VmRole::Replica) else { return false };
-        debt::payer(state, vm, debt) == self.node.me
-            && debt::is_due(state, vm)
-            && self.payment(debt, report) != Payment::Wait
+        let Some(pending) = state.site.debts.get(&vm).filter(|_| report.role != VmRole::Replica) else { return false };
+        pending_start::starting_host(state, vm, pending) == self.node.me
+            && pending_start::is_due(state, vm)
+            && self.start_action(pending, report) != StartAction::Wait
     }
 
     async fn has_migrated_away(&self, vm: VmId) -> Result<bool, Refusal> {
         Ok(self.node.vms.service()?.obstacles(vm).await?.iter().any(|note| note.code == MIGRATED_AWAY))
     }
 
-    pub(in crate::failover) async fn pay(&self, vm: VmId) -> Result<(), Refusal> {
-        // A node that replays its log meets debts that are long paid.
+    pub(in crate::failover) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
+        // A node that replays its log meets starts that are long done.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let is_due = |debt: &&Debt| debt::payer(&state, vm, debt) == self.node.me && debt::is_due(&state, vm);
-        let Some(debt) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
+        let is_due = |pending: &&Debt| {
+            pending_start::starting_host(&state, vm, pending) == self.node.me && pending_start::is_due(&state, vm)
+        };
+        let Some(pending) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
         let listed = self.node.vms.service()?.list().await?;
         let Some(report) = listed.iter().find(|report| report.vm.id == vm) else { return Ok(()) };
-        match self.payment(debt, report) {
-            Payment::Wait => return Ok(()),
-            Payment::Settle => {}
+        match self.start_action(pending, report) {
+            StartAction::Wait => return Ok(()),
+            StartAction::Settle => {}
             // It runs on, perhaps on a host whose agent is down.
-            Payment::Start if self.has_migrated_away(vm).await? => {}
-            Payment::Start => {
+            StartAction::Start if self.has_migrated_away(vm).await? => {}
+            StartAction::Start => {
                 if let Err(why) = self.start_again(vm).await {
                     self.asked_to_stop.lock().entry(vm).and_modify(|asked| asked.failure = Some((Instant::now(), why)));
                     return Ok(());
@@ -121,17 +123,17 @@ impl Failover {
 
     /// The alerts for the VMs of this host that are off beyond their deadline, or that fail to start.
     pub(in crate::failover) fn overdue_starts(&self, state: &State) -> Vec<Note> {
-        let overdue = |(&vm, debt): (&VmId, &Debt)| {
+        let overdue = |(&vm, pending): (&VmId, &Debt)| {
             let is_off = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Stopped);
             let failure = self.asked_to_stop.lock().get(&vm).and_then(|asked| asked.failure.clone());
-            let is_late = now(&self.node).is_past(debt) || failure.is_some();
+            let is_late = now(&self.node).is_past(pending) || failure.is_some();
             let why = failure.map(|(_, why)| format!(": {}", why.message)).unwrap_or_default();
-            (is_off && is_late && debt::payer(state, vm, debt) == self.node.me).then(|| Note {
+            (is_off && is_late && pending_start::starting_host(state, vm, pending) == self.node.me).then(|| Note {
                 vm,
                 code: "start_overdue".to_owned(),
                 message: format!(
                     "it was shut down for a move or a restore at {}, and has not started since{why}",
-                    Utc(debt.since)
+                    Utc(pending.since)
                 ),
                 remedy: format!(
                     "`landfall status` shows what it waits for; if it is to stay off: `landfall vm stop {vm}`"

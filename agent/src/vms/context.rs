@@ -14,7 +14,7 @@ use crate::send::senders::Senders;
 
 /// A node, and the handles of what runs on it.
 #[derive(Clone)]
-pub struct Parts {
+pub struct AgentContext {
     /// This node.
     pub node: Node,
     /// The replicas that it holds.
@@ -31,7 +31,7 @@ pub struct Parts {
     pub watch: crate::node::watched::Watch,
 }
 
-impl Parts {
+impl AgentContext {
     /// What this node knows of one VM.
     pub async fn figures(&self, vm: VmId) -> Figures {
         let mut holder = self.replicas.figures(vm).await;

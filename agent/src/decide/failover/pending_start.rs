@@ -18,19 +18,23 @@ pub struct Now {
 }
 
 impl Now {
-    fn deadlines_since(self, debt: &Debt) -> u64 {
-        self.time.0.saturating_sub(debt.since.0) / (DEADLINE_MINUTES * self.minute_ms).max(1)
+    fn deadlines_since(self, pending: &Debt) -> u64 {
+        self.time.0.saturating_sub(pending.since.0) / (DEADLINE_MINUTES * self.minute_ms).max(1)
     }
 
-    /// Whether the deadline of `debt` has passed.
-    pub fn is_past(self, debt: &Debt) -> bool {
-        self.deadlines_since(debt) >= 1
+    /// Whether the deadline of `pending` has passed.
+    pub fn is_past(self, pending: &Debt) -> bool {
+        self.deadlines_since(pending) >= 1
     }
 }
 
 /// Why the move or restore that waits for `vm` to shut down, or for its last point, is taken back now.
 pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
-    state.site.debts.get(&vm).filter(|debt| now.is_past(debt) && state.awaits_shutdown(vm) == Some(debt.by))?;
+    state
+        .site
+        .debts
+        .get(&vm)
+        .filter(|pending| now.is_past(pending) && state.awaits_shutdown(vm) == Some(pending.by))?;
     let message = format!(
         "it was asked to shut down {DEADLINE_MINUTES} minutes ago, and its last state is not at the other site yet"
     );
@@ -39,10 +43,10 @@ pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
 }
 
 /// The host that is to start `vm`.
-pub fn payer(state: &State, vm: VmId, debt: &Debt) -> MemberId {
+pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
     let record = state.vm(vm);
     let has_it = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender);
-    has_it.unwrap_or(debt.host)
+    has_it.unwrap_or(pending.host)
 }
 
 /// Whether nothing keeps `vm` off any more, and nothing else is about to start it.
@@ -62,22 +66,22 @@ pub enum Seen {
     RunsAgain,
 }
 
-/// What the host does about a debt that is due.
+/// What the host does about a pending start that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Payment {
+pub enum StartAction {
     /// Nothing: the guest may still finish its shutdown.
     Wait,
     /// It starts the VM.
     Start,
-    /// It ends the debt.
+    /// It ends the pending start.
     Settle,
 }
 
 /// A guest that still runs after twice the deadline has ignored the request. If it stops then, a person has stopped it.
-pub fn payment(debt: &Debt, seen: Seen, now: Now) -> Payment {
+pub fn start_action(pending: &Debt, seen: Seen, now: Now) -> StartAction {
     match seen {
-        Seen::Off => Payment::Start,
-        Seen::StillRuns if now.deadlines_since(debt) < 2 => Payment::Wait,
-        Seen::StillRuns | Seen::RunsAgain => Payment::Settle,
+        Seen::Off => StartAction::Start,
+        Seen::StillRuns if now.deadlines_since(pending) < 2 => StartAction::Wait,
+        Seen::StillRuns | Seen::RunsAgain => StartAction::Settle,
     }
 }
