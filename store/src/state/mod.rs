@@ -40,6 +40,7 @@ mod run;
 mod session;
 mod setting;
 mod site;
+mod site_tables;
 mod stays;
 mod steps;
 mod suspect;

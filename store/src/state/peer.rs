@@ -99,7 +99,7 @@ impl State {
         self.retain_ca_of(&peer);
         self.site.unexempt.take(cap);
         self.site.has_rules.take(cap);
-        self.site.beginning.take(cap);
+        self.site.beginning.0.take(cap);
         self.forget_farewells(cap);
         self.forget_old_copies_at(cap);
         self.site.unprotected.take(cap);

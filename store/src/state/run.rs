@@ -207,7 +207,7 @@ impl State {
         }
         self.peers.get(&part.peer).ok_or_else(|| Refusal::not_found("peer", part.peer.as_str()))?;
         Self::room(all.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
-        let known = self.site.beginning.get(&part.peer).filter(|known| known.token == part.token);
+        let known = self.site.beginning.0.get(&part.peer).filter(|known| known.token == part.token);
         let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
         let Some(repeated) = vms.len().checked_sub(before) else {
             let message = format!("another run with {} is starting", part.peer);
@@ -216,11 +216,11 @@ impl State {
         vms.extend(part.vms.iter().skip(repeated).cloned());
         let run = SiteRun { vms, ..part.clone() };
         if run.vms.len() < all {
-            self.site.beginning.put(part.peer.clone(), run);
+            self.site.beginning.0.put(part.peer.clone(), run);
             return Ok(());
         }
         self.begin_run(entry, &run)?;
-        self.site.beginning.take(&part.peer);
+        self.site.beginning.0.take(&part.peer);
         Ok(())
     }
 

@@ -13,82 +13,82 @@ use super::forks::Cancelled;
 use super::history::Rewinding;
 use super::options::FormerOptions;
 use super::origin::Origin;
+use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
 use super::{Debt, Entry, Fork, PlannedRestart, Running, State, Stay, Table};
 use crate::limits;
 
-/// What is committed about the site as a whole. All of it belongs to level 4 or later.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SiteState {
+// Each has the number of its rows in a snapshot, which never changes, and the first level that knows it.
+site_tables! {
     /// The rule that every VM is replicated.
-    pub protection: Option<Protection>,
+    0, level 4: pub protection: Option<Protection>,
     /// VMs whose replication an operator has ended under that rule.
-    pub exempt: Table<VmId, ()>,
+    1, level 4: pub exempt: Table<VmId, ()>,
     /// The plans of replicated VMs, at both of their sites.
-    pub plans: Table<VmId, VmPlan>,
+    2, level 4: pub plans: Table<VmId, VmPlan>,
     /// When each last booted in a drill.
-    pub proven: Table<VmId, Proven>,
+    3, level 4: pub proven: Table<VmId, Proven>,
     /// The names of each peer's VMs that have no replica.
-    pub unprotected: Table<Fqdn, Vec<VmName>>,
+    4, level 4: pub unprotected: Table<Fqdn, Vec<VmName>>,
     /// How VMs were sent from here before they left.
-    pub(super) sent_as: Table<VmId, SentAs>,
+    5, level 4: pub(super) sent_as: Table<VmId, SentAs>,
     /// The latest runs, by number.
-    pub runs: Table<u64, SiteRun>,
+    6, level 4: pub runs: Table<u64, SiteRun>,
     /// Kept points, by VM and sequence number.
-    pub(super) kept: Table<(VmId, u64), KeptPoint>,
+    7, level 4: pub(super) kept: Table<(VmId, u64), KeptPoint>,
     /// Of each replica: which point was its newest at some times of this site's clock, oldest first.
-    pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
+    8, level 4: pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
     /// Replicas that stay only for their kept points, and when their primary ended them.
-    pub ended: Table<VmId, UnixMillis>,
+    9, level 4: pub ended: Table<VmId, UnixMillis>,
     /// Of each VM: when each of its points here has arrived. From level 5 on it takes the place of `arrivals`.
-    pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
+    10, level 5: pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
     /// The failovers that have recovered VMs from a suspect site, unless a run says so.
-    pub(super) recovered: Table<VmId, PromotionId>,
+    11, level 5: pub(super) recovered: Table<VmId, PromotionId>,
     /// VMs that were at this site and go back to an older point, until they are primaries again.
-    pub(super) rewinds: Table<VmId, Rewinding>,
+    12, level 5: pub(super) rewinds: Table<VmId, Rewinding>,
     /// Where VMs have come from, if their replication does not tell.
-    pub(super) origins: Table<VmId, Origin>,
+    13, level 5: pub(super) origins: Table<VmId, Origin>,
     /// The options of VMs whose replication has ended.
-    pub(super) options: Table<VmId, FormerOptions>,
+    14, level 5: pub(super) options: Table<VmId, FormerOptions>,
     /// VMs that are gone from their own site, and since when.
-    pub(super) gone: Table<VmId, UnixMillis>,
+    15, level 5: pub(super) gone: Table<VmId, UnixMillis>,
     /// Primaries that their host forgets whenever they stop.
-    pub transient: Table<VmId, ()>,
+    16, level 5: pub transient: Table<VmId, ()>,
     /// VMs that cannot be sent until a person mends them.
-    pub stuck: Table<VmId, ()>,
+    19, level 5: pub stuck: Table<VmId, ()>,
     /// The old volumes that a failback writes, or has left half written.
-    pub bars: Table<VmId, VolumeBar>,
+    20, level 5: pub bars: Table<VmId, VolumeBar>,
     /// How many VMs of each peer have no replica and are not exempt. A peer below level 5 does not say.
-    pub unexempt: Table<Fqdn, u32>,
+    17, level 5: pub unexempt: Table<Fqdn, u32>,
     /// For each peer, the first rows of a large run that has not begun yet.
-    pub(super) beginning: Table<Fqdn, SiteRun>,
+    18, level 5: pub(super) beginning: RunsByPeer,
     /// What the guests of replicated VMs have said of their networks at home.
-    pub guest_networks: Table<VmId, GuestNetwork>,
+    21, level 5: pub guest_networks: Table<VmId, GuestNetwork>,
     /// The gateways and name servers that rules of subnets name.
-    pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
+    22, level 5: pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
     /// What has come of the steps of runs.
-    pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
+    23, level 5: pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
     /// The labelled points of each VM, oldest first.
-    pub(super) labels: Table<VmId, Vec<Label>>,
+    24, level 5: pub(super) labels: Table<VmId, Vec<Label>>,
     /// The disks of each VM's points, from a point on.
-    pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
+    25, level 6: pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
     /// When each VM has run at this site, oldest first.
-    pub(super) stays: Table<VmId, Vec<Stay>>,
+    26, level 6: pub(super) stays: Table<VmId, Vec<Stay>>,
     /// The VMs that are owed a start.
-    pub debts: Table<VmId, Debt>,
+    27, level 6: pub debts: Table<VmId, Debt>,
     /// The VMs whose images a restore has begun to write, whatever has become of its run.
-    pub half_restored: Table<VmId, ()>,
+    28, level 6: pub half_restored: Table<VmId, ()>,
     /// Whether each peer has rules of subnets for the VMs of this site. A peer below level 6 does not say.
-    pub has_rules: Table<Fqdn, bool>,
+    29, level 6: pub has_rules: Table<Fqdn, bool>,
     /// The latest fork of each replica that has been failed over.
-    pub(super) forks: Table<VmId, Fork>,
+    30, level 6: pub(super) forks: Table<VmId, Fork>,
     /// The points that VMs have made in failovers that were cancelled, oldest first.
-    pub(super) cancelled: Table<VmId, Vec<Cancelled>>,
+    31, level 6: pub(super) cancelled: Table<VmId, Vec<Cancelled>>,
     /// The runs of failed-over VMs that have changed their host.
-    pub(super) restarts: Table<VmId, Running>,
+    32, level 6: pub(super) restarts: Table<VmId, Running>,
     /// The failed-over VMs that are about to do so.
-    pub(super) planned_restarts: Table<VmId, PlannedRestart>,
+    33, level 6: pub(super) planned_restarts: Table<VmId, PlannedRestart>,
 }
 
 /// The options of a primary that its replica does not have.
@@ -100,45 +100,6 @@ pub(super) struct SentAs {
     pub(super) regained: Since<5, Option<(PromotionId, Vec<DiskTarget>)>>,
 }
 
-/// One row of a snapshot.
-#[derive(Serialize, Deserialize)]
-pub(super) enum SiteRow {
-    Protection(Protection),
-    Exempt(VmId),
-    Plan(VmId, VmPlan),
-    Proven(VmId, Proven),
-    Unprotected(Fqdn, Vec<VmName>),
-    SentAs(VmId, SentAs),
-    Run(u64, Box<SiteRun>),
-    Kept(VmId, u64, Box<KeptPoint>),
-    Arrivals(VmId, Vec<(u64, UnixMillis)>),
-    Ended(VmId, UnixMillis),
-    Dates(Form<5>, VmId, Vec<(PointName, UnixMillis)>),
-    Recovered(Form<5>, VmId, PromotionId),
-    Rewinding(Form<5>, VmId, Box<Rewinding>),
-    Origin(Form<5>, VmId, Box<Origin>),
-    Options(Form<5>, VmId, FormerOptions),
-    Gone(Form<5>, VmId, UnixMillis),
-    Transient(Form<5>, VmId),
-    Unexempt(Form<5>, Fqdn, u32),
-    Beginning(Form<5>, Box<SiteRun>),
-    Stuck(Form<5>, VmId),
-    Bar(Form<5>, VmId, Box<VolumeBar>),
-    GuestNetwork(Form<5>, VmId, GuestNetwork),
-    RuleServers(Form<5>, (Fqdn, Subnet), RuleServers),
-    Steps(Form<5>, (u64, Moment), Vec<StepOutcome>),
-    Labels(Form<5>, VmId, Vec<Label>),
-    Disks(Form<6>, (VmId, u64), Vec<KnownDisk>),
-    Stays(Form<6>, VmId, Vec<Stay>),
-    Debt(Form<6>, VmId, Debt),
-    HalfRestored(Form<6>, VmId),
-    HasRules(Form<6>, Fqdn, bool),
-    Fork(Form<6>, VmId, Fork),
-    Cancelled(Form<6>, VmId, Vec<Cancelled>),
-    Restart(Form<6>, VmId, Running),
-    PlannedRestart(Form<6>, VmId, PlannedRestart),
-}
-
 impl SiteState {
     /// A VM's order and port.
     pub fn boot(&self, vm: VmId) -> Boot {
@@ -148,82 +109,6 @@ impl SiteState {
     /// Whether the rule wants `vm` replicated.
     pub fn protects(&self, vm: VmId) -> bool {
         self.protection.is_some() && !self.exempt.contains(&vm)
-    }
-
-    pub(super) fn rows(&self) -> impl Iterator<Item = SiteRow> {
-        let rule = self.protection.clone().map(SiteRow::Protection).into_iter();
-        rule.chain(self.exempt.keys().map(|vm| SiteRow::Exempt(*vm)))
-            .chain(self.plans.iter().map(|(vm, plan)| SiteRow::Plan(*vm, plan.clone())))
-            .chain(self.proven.iter().map(|(vm, proven)| SiteRow::Proven(*vm, *proven)))
-            .chain(self.unprotected.iter().map(|(peer, names)| SiteRow::Unprotected(peer.clone(), names.clone())))
-            .chain(self.sent_as.iter().map(|(vm, options)| SiteRow::SentAs(*vm, options.clone())))
-            .chain(self.runs.iter().map(|(number, run)| SiteRow::Run(*number, run.clone().into())))
-            .chain(self.kept.iter().map(|((vm, sequence), point)| SiteRow::Kept(*vm, *sequence, point.clone().into())))
-            .chain(self.arrivals.iter().map(|(vm, arrivals)| SiteRow::Arrivals(*vm, arrivals.clone())))
-            .chain(self.ended.iter().map(|(vm, at)| SiteRow::Ended(*vm, *at)))
-            .chain(self.dates.iter().map(|(vm, dates)| SiteRow::Dates(Form, *vm, dates.clone())))
-            .chain(self.recovered.iter().map(|(vm, id)| SiteRow::Recovered(Form, *vm, *id)))
-            .chain(self.rewinds.iter().map(|(vm, one)| SiteRow::Rewinding(Form, *vm, one.clone().into())))
-            .chain(self.origins.iter().map(|(vm, one)| SiteRow::Origin(Form, *vm, one.clone().into())))
-            .chain(self.options.iter().map(|(vm, one)| SiteRow::Options(Form, *vm, one.clone())))
-            .chain(self.gone.iter().map(|(vm, since)| SiteRow::Gone(Form, *vm, *since)))
-            .chain(self.transient.keys().map(|vm| SiteRow::Transient(Form, *vm)))
-            .chain(self.stuck.keys().map(|vm| SiteRow::Stuck(Form, *vm)))
-            .chain(self.bars.iter().map(|(vm, bar)| SiteRow::Bar(Form, *vm, bar.clone().into())))
-            .chain(self.unexempt.iter().map(|(peer, count)| SiteRow::Unexempt(Form, peer.clone(), *count)))
-            .chain(self.beginning.values().map(|run| SiteRow::Beginning(Form, run.clone().into())))
-            .chain(self.guest_networks.iter().map(|(vm, one)| SiteRow::GuestNetwork(Form, *vm, one.clone())))
-            .chain(self.rule_servers.iter().map(|(rule, one)| SiteRow::RuleServers(Form, rule.clone(), one.clone())))
-            .chain(self.steps.iter().map(|(when, all)| SiteRow::Steps(Form, *when, all.clone())))
-            .chain(self.labels.iter().map(|(vm, all)| SiteRow::Labels(Form, *vm, all.clone())))
-            .chain(self.disks.iter().map(|(from, all)| SiteRow::Disks(Form, *from, all.clone())))
-            .chain(self.stays.iter().map(|(vm, all)| SiteRow::Stays(Form, *vm, all.clone())))
-            .chain(self.debts.iter().map(|(vm, debt)| SiteRow::Debt(Form, *vm, *debt)))
-            .chain(self.half_restored.keys().map(|vm| SiteRow::HalfRestored(Form, *vm)))
-            .chain(self.has_rules.iter().map(|(peer, has)| SiteRow::HasRules(Form, peer.clone(), *has)))
-            .chain(self.forks.iter().map(|(vm, fork)| SiteRow::Fork(Form, *vm, *fork)))
-            .chain(self.cancelled.iter().map(|(vm, all)| SiteRow::Cancelled(Form, *vm, all.clone())))
-            .chain(self.restarts.iter().map(|(vm, running)| SiteRow::Restart(Form, *vm, *running)))
-            .chain(self.planned_restarts.iter().map(|(vm, planned)| SiteRow::PlannedRestart(Form, *vm, *planned)))
-    }
-
-    pub(super) fn take_row(&mut self, row: SiteRow) {
-        match row {
-            SiteRow::Protection(rule) => self.protection = Some(rule),
-            SiteRow::Exempt(vm) => self.exempt.put(vm, ()),
-            SiteRow::Plan(vm, plan) => self.plans.put(vm, plan),
-            SiteRow::Proven(vm, proven) => self.proven.put(vm, proven),
-            SiteRow::Unprotected(peer, names) => self.unprotected.put(peer, names),
-            SiteRow::SentAs(vm, options) => self.sent_as.put(vm, options),
-            SiteRow::Run(number, run) => self.runs.put(number, *run),
-            SiteRow::Kept(vm, sequence, point) => self.kept.put((vm, sequence), *point),
-            SiteRow::Arrivals(vm, arrivals) => self.arrivals.put(vm, arrivals),
-            SiteRow::Ended(vm, at) => self.ended.put(vm, at),
-            SiteRow::Dates(_, vm, dates) => self.dates.put(vm, dates),
-            SiteRow::Recovered(_, vm, id) => self.recovered.put(vm, id),
-            SiteRow::Rewinding(_, vm, one) => self.rewinds.put(vm, *one),
-            SiteRow::Origin(_, vm, one) => self.origins.put(vm, *one),
-            SiteRow::Options(_, vm, one) => self.options.put(vm, one),
-            SiteRow::Gone(_, vm, since) => self.gone.put(vm, since),
-            SiteRow::Transient(_, vm) => self.transient.put(vm, ()),
-            SiteRow::Stuck(_, vm) => self.stuck.put(vm, ()),
-            SiteRow::Bar(_, vm, bar) => self.bars.put(vm, *bar),
-            SiteRow::Unexempt(_, peer, count) => self.unexempt.put(peer, count),
-            SiteRow::Beginning(_, run) => self.beginning.put(run.peer.clone(), *run),
-            SiteRow::GuestNetwork(_, vm, network) => self.guest_networks.put(vm, network),
-            SiteRow::RuleServers(_, rule, servers) => self.rule_servers.put(rule, servers),
-            SiteRow::Steps(_, when, outcomes) => self.steps.put(when, outcomes),
-            SiteRow::Labels(_, vm, labels) => self.labels.put(vm, labels),
-            SiteRow::Disks(_, from, disks) => self.disks.put(from, disks),
-            SiteRow::Stays(_, vm, stays) => self.stays.put(vm, stays),
-            SiteRow::Debt(_, vm, debt) => self.debts.put(vm, debt),
-            SiteRow::HalfRestored(_, vm) => self.half_restored.put(vm, ()),
-            SiteRow::HasRules(_, peer, has) => self.has_rules.put(peer, has),
-            SiteRow::Fork(_, vm, fork) => self.forks.put(vm, fork),
-            SiteRow::Cancelled(_, vm, all) => self.cancelled.put(vm, all),
-            SiteRow::Restart(_, vm, running) => self.restarts.put(vm, running),
-            SiteRow::PlannedRestart(_, vm, planned) => self.planned_restarts.put(vm, planned),
-        }
     }
 
     /// An operator has ended the replication of `vm`: the rule leaves it alone.
