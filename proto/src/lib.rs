@@ -17,6 +17,7 @@ pub mod codec;
 mod congestion;
 mod distrust;
 pub mod endpoint;
+pub mod feature;
 pub mod frame;
 pub mod id;
 pub mod invitation;

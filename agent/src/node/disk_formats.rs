@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::Command;
@@ -81,7 +82,8 @@ fn judge(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus) -> New
         if !counts && is_misread(report, &known) {
             report.fault.get_or_insert_with(not_read_yet);
         }
-        let sent = primary.filter(|primary| counts && primary.sender == Some(node.me) && state.level >= Level(2));
+        let sent = primary
+            .filter(|primary| counts && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
         let formats = sent.map(|primary| unrecorded(primary, report)).filter(|formats| !formats.is_empty());
         news.record.extend(formats.map(|formats| (id, formats)));
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use landfall_proto::feature;
 use landfall_proto::id::Fqdn;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::ControlAnswer;
@@ -19,9 +20,6 @@ use tokio::time::{Instant, sleep_until};
 
 /// How long another member may take to say when it heard a peer.
 const DEADLINE: Duration = Duration::from_secs(1);
-
-/// The level since which members answer that.
-const ASKED_SINCE: Level = Level(4);
 
 /// What this node has heard: one row for each peer at most. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +51,8 @@ fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
 pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     let (state, question) = (&node.state(), &question::heard(peer.clone()));
     let live = sight::live(node);
-    let others = live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= ASKED_SINCE);
+    let others =
+        live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= feature::LAST_HEARD);
     let asked = others.map(|(member, _)| *member).map(|member| async move {
         let ago = question.answer_of(node, member, DEADLINE).await??;
         Some((node.outside.clock.now(), Duration::from_millis(ago)))

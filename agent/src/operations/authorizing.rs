@@ -1,6 +1,7 @@
 //! `authorization`: which primaries may replicate here, into which storage location.
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
@@ -61,7 +62,7 @@ pub async fn change(
         (None, Some(_)) => "a list of networks",
         (None, None) => "trust in a primary",
     };
-    crate::node::levels::known_everywhere(node, what, Level(4))?;
+    crate::node::levels::known_everywhere(node, what, feature::ALLOWANCES)?;
     let state = node.state();
     // Trust can always be withdrawn, whatever has become of the entry's storage location.
     if to.storage.is_some() || !state.authorization.contains(&primary) {

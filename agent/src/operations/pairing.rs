@@ -9,6 +9,7 @@ use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerStatus
 use landfall_api::shapes::token::ttl;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
+use landfall_proto::feature;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::level::{Form, Level, Since};
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 
 use super::policy::peer_status;
 use crate::cluster::membership::join;
-use crate::cluster::membership::readdressing::{OUTSIDE_SINCE, until_announced};
+use crate::cluster::membership::readdressing::until_announced;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::no_quorum::no_quorum;
@@ -39,7 +40,7 @@ pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited
 
 /// Makes a pairing code whose user may replicate here.
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-    needs_level(node, "a pairing code with --authorize", Level(4)).await?;
+    needs_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
     super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
         refusal.remedy("leave out --authorize, then run `landfall authorization add PEER --storage NAME`")
     })?;
@@ -68,7 +69,7 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
             .remedy("run `landfall peer accept CODE` at the other site"));
     }
     if !invitation.outside.0.is_empty() {
-        needs_level(node, &format!("the outside address of {}", invitation.cap), OUTSIDE_SINCE).await?;
+        needs_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
     }
     until_announced(node).await?;
     let own = Box::new(join::own_record(node)?);

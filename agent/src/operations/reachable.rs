@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Direction;
+use landfall_proto::feature;
 use landfall_proto::id::Fqdn;
 use landfall_proto::level::Level;
 use landfall_proto::message::control::Reach;
@@ -65,7 +66,7 @@ async fn hold_lines(agent: &Agent, cap: &Fqdn) -> Option<()> {
         let (node, peer) = paired(agent, cap)?;
         let lists = Some((peer.list.position, node.state().members_changed));
         // An older version dials only where a node is listed.
-        if peer.list.level.0 >= Level(4) && (asked_at != lists || due <= Instant::now()) {
+        if peer.list.level.0 >= feature::OUTSIDE_ADDRESSES && (asked_at != lists || due <= Instant::now()) {
             asked_at = lists;
             match can_dial(&node, &peer).await {
                 Some(false) => break,

@@ -1,6 +1,7 @@
 //! Tells the other site which images a point is read from, so that it knows which of its disks earlier points have.
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::rewind::RewindRequest;
@@ -31,7 +32,7 @@ impl Sender {
     ) -> Option<&'a mut Announcement> {
         let state = self.node.state();
         if !self.is_own() {
-            state.peers.get(&self.primary.to).filter(|peer| peer.list.level.0 >= Level(6))?;
+            state.peers.get(&self.primary.to).filter(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES)?;
         }
         let images = match instant.originals.is_empty() {
             true => self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default(),

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use landfall_api::shapes::words::Activity;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
-use landfall_proto::message::part::{self, PARTS_SINCE};
+use landfall_proto::message::part::{self};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::room::available;
@@ -94,7 +95,7 @@ impl Sender {
         let state = self.node.state();
         let of_peer = state.peers.get(&self.primary.to).map(|peer| peer.list.level.0).unwrap_or_default();
         let of_site = if self.is_own() { state.level } else { of_peer };
-        of_site.min(session.level()) >= PARTS_SINCE || session.newest.is_some_and(|top| top.is_part())
+        of_site.min(session.level()) >= feature::PARTS || session.newest.is_some_and(|top| top.is_part())
     }
 
     /// Reads the next part. It is in flight afterwards, unless none of its blocks differ.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::words::Activity;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
@@ -394,7 +395,7 @@ impl Senders {
     ) -> Result<Location, Refusal> {
         // In an older cluster every placement takes over.
         let peer = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
-        self.placed(to, vm, (frequency, recovery_points), peer >= Level(2)).await
+        self.placed(to, vm, (frequency, recovery_points), peer >= feature::FIXED_PRIMARY).await
     }
 
     async fn placed(

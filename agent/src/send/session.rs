@@ -8,6 +8,7 @@ use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::{Calls, Session as Streams};
 use landfall_proto::endpoint::{Link, Target};
+use landfall_proto::feature;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
@@ -204,7 +205,7 @@ impl Session {
 
     /// Whether the holder has zeroes wherever it has no hashes, as beyond the old end of a disk that has grown.
     pub fn lacks_only_zeroes(&self) -> bool {
-        self.link.level() >= Level(4)
+        self.link.level() >= feature::THIN_REPLICAS
     }
 
     /// Completes when another VM waits for this session's slot at the other node.

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
@@ -57,9 +58,6 @@ const FORWARD_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long the holder may take to say which points it has: within a client's patience with one agent.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
-
-/// The level since which the point of a replaced primary is retained.
-const RETAINS_SINCE: Level = Level(4);
 
 /// Answers one request of `primary`, the CAP (or FQDN) that the caller's certificate proved.
 pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> BrokerAnswer {
@@ -126,7 +124,8 @@ async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: P
         let here = state.cap().ok_or_else(no_quorum)?;
         let heard_ago = heard::anywhere(node, &replica.primary).await;
         take_over::check(replica, &holder, heard_ago, here, node.outside.clock.wall())?;
-        retains = holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= RETAINS_SINCE);
+        retains =
+            holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);
     }
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
     let (name, primary, before) = (vm.name.clone(), primary.clone(), &replica.primary);

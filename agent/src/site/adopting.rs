@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::adoption::{AdoptedVm, SiteAdopt, SiteAdopted};
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::HistoryStep;
 use landfall_proto::{Class, Refusal};
@@ -13,7 +14,7 @@ use landfall_store::State;
 use super::ask_peer;
 use super::commands::{confirm, is_site, listed, resolve_all};
 use super::large::in_turns;
-use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
 use crate::vms::context::AgentContext;
@@ -24,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// Adopts the VMs of one site.
 pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "`site adopt`", HISTORY_SINCE)?;
+    known_everywhere(node, "`site adopt`", feature::HISTORY)?;
     let from = the_home(&state, request.site.as_deref())?;
     let except = resolve_all(node, &request.except).await?;
     let vms: Vec<VmId> =

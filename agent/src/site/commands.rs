@@ -5,6 +5,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
@@ -16,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::homeward::{self, Homeward};
 use super::starting::{self, Selection};
-use super::{RUNS_SINCE, ask_peer, commit, large, minutes, moving, overview};
+use super::{ask_peer, commit, large, minutes, moving, overview};
 use crate::decide::site;
 use crate::decide::site::run::repeating::{self, Asked};
 use crate::decide::site::run_view::{self, exact, noun};
@@ -153,7 +154,7 @@ pub async fn begin(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "a site run", RUNS_SINCE)?;
+    known_everywhere(node, "a site run", feature::RUNS)?;
     let homeward = Homeward { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_called: false };
     let (goal, peer) = aim(&state, &request, &homeward)?;
     let selection =

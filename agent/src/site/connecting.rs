@@ -5,6 +5,7 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};
@@ -13,7 +14,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::ask_node;
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::vms::context::AgentContext;
@@ -42,7 +42,7 @@ pub async fn ask(
     vm: &VmSelector,
     request: ConnectionRequest,
 ) -> Result<ConnectionStatus, Refusal> {
-    known_everywhere(&context.node, "`site connect`", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "`site connect`", feature::HISTORY)?;
     let verb = match request {
         ConnectionRequest::Try { port } => ConnectionVerb::Try(port),
         ConnectionRequest::Open { port } => ConnectionVerb::Open(port),

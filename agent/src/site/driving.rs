@@ -9,6 +9,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::RunState;
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnswer, SiteRequest};
@@ -29,7 +30,6 @@ use crate::decide::site::run::repeating::may_go_back;
 use crate::decide::site::run::{Order, Other, Situation, last_step, node_of};
 use crate::decide::site::run_view;
 use crate::decide::site::steps::among;
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::{question, sight};
 use crate::vms::actions::{failover, proofs, resolving};
 use crate::vms::context::AgentContext;
@@ -144,7 +144,7 @@ impl<'p> Driver<'p> {
         let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
         let node = &self.context.node;
-        let has_steps = node.state().level >= HISTORY_SINCE && !steps::list(node).await.is_empty();
+        let has_steps = node.state().level >= feature::HISTORY && !steps::list(node).await.is_empty();
         loop {
             let mut look = Box::pin(async move {
                 sleep(pause).await;

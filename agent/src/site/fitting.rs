@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::room::{RoomNeed, VmLoad};
@@ -20,9 +21,6 @@ use crate::node::{question, sight};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 
-/// The first level at which a node can be asked.
-const SINCE: Level = Level(7);
-
 /// Adds to the `plan` of the site that the VMs leave what does not fit, and what could not be checked.
 pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let peer = plan.run.peer.clone();
@@ -31,7 +29,7 @@ pub(super) async fn check(context: &AgentContext, state: &State, plan: &mut RunP
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
         // A VM that has just failed over may be in no report yet.
         let host = state.vm(vm).promotion.map(|promotion| promotion.holder).or(host);
-        let host = host.filter(|host| *host == context.node.me || state.level >= SINCE)?;
+        let host = host.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
         ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
     };
     let mut loads = Vec::new();
@@ -63,7 +61,7 @@ async fn needs_at(
     peer: &Fqdn,
     mut loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, String> {
-    if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < SINCE) {
+    if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < feature::ROOM_CHECKS) {
         return Err("it runs an older version".to_owned());
     }
     let mut needs = Vec::new();

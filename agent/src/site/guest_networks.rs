@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{GuestNetwork, Primary, Readdressing, SiteChange};
@@ -10,7 +11,6 @@ use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
 
 use super::{commit, minutes};
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::Node;
 use crate::node::workers::Wake;
 
@@ -31,7 +31,7 @@ struct Asked {
 
 /// Asks the guests of the VMs that this node sends.
 pub(super) fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= HISTORY_SINCE);
+    let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= feature::HISTORY);
     node.start_worker("guest-networks", wake, node, |node, asked| Box::pin(learn(node, asked)));
 }
 

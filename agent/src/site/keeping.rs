@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 
 use super::commit;
 use crate::decide::keep::dating;
 use crate::decide::keep::kept::Keeping;
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::fits;
 use crate::node::workers::Wake;
 use crate::vms::context::AgentContext;
@@ -30,7 +30,7 @@ pub(super) fn start_dating(context: &AgentContext) {
 async fn date(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= HISTORY_SINCE);
+    let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
     let due = |replica: &Replica| {
         let seen = context.replicas.sightings.of(replica.vm.id);
         dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())

@@ -9,6 +9,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Consistency, Point};
@@ -132,7 +133,7 @@ pub(super) async fn restart(node: &Node, vm: VmId, host: MemberId) -> Result<(),
 /// Plans that, and begins it.
 pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
-    known_everywhere(node, "--lost-host", Level(6))?;
+    known_everywhere(node, "--lost-host", feature::OWN_POINTS)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let member = state.member_named(host).map(|member| member.id);

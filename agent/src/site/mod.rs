@@ -39,12 +39,12 @@ pub mod steps;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, SiteChange};
 
-use crate::decide::site::RUNS_SINCE;
 use crate::node::question::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::context::AgentContext;
@@ -52,7 +52,7 @@ use crate::vms::context::AgentContext;
 /// Starts all that a member does for its site, once the site knows runs.
 pub async fn start_workers(context: AgentContext) {
     let AgentContext { node, replicas, .. } = &context;
-    drop(node.consensus.watch_state().wait_for(|state| state.level >= RUNS_SINCE).await);
+    drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
     node.start_loop("runs", &context, |context| async move { driving::drive_all(&context).await });
     node.start_loop("booting-guests", &context, |context| async move { signs::ask_guests(&context).await });
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
@@ -79,7 +79,7 @@ fn minutes(node: &Node, count: u64) -> Duration {
 
 /// Whether `peer` knows sites as a whole.
 fn is_new_enough(node: &Node, peer: &Fqdn) -> bool {
-    node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= RUNS_SINCE)
+    node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
 }
 
 async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline: Duration) -> Result<A, Refusal> {

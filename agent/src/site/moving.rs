@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
@@ -175,7 +176,7 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
     known.vms.retain(|row| !unknown.contains(&row.vm));
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if known.taking_part().next().is_some() {
-        let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < Level(5)) {
+        let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
             SiteRequest::Arrive { run: known, check: true }
         } else {
             let local = census(&context.node).await.local.into_iter();
@@ -207,7 +208,7 @@ pub(super) async fn blockers(context: &AgentContext, state: &State, row: &RunVm,
         _ => rerouting::prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
-        found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", Level(5)).err());
+        found.blockers.extend(known_everywhere(&context.node, "another destination for a VM", feature::ORIGINS).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // The run stops an old copy that runs.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
@@ -15,10 +16,9 @@ use landfall_vm::service::{PACEMAKER, VmReport, VmRole, VmState};
 use landfall_vm::site::{GuestQuestion, VmResources};
 use tokio::time::Instant;
 
-use super::{RUNS_SINCE, ask_peer, commit, is_new_enough, minutes};
+use super::{ask_peer, commit, is_new_enough, minutes};
 use crate::decide::send::disk_size::needs_a_person;
 use crate::decide::site::capacity::Offer;
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::failover::last_written;
 use crate::node::blocking::blocking;
 use crate::node::levels::known_everywhere;
@@ -35,7 +35,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// `vm set --order --port`, at either site. The other one is asked first, so that both have the same plan.
 pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "a boot order", RUNS_SINCE)?;
+    known_everywhere(node, "a boot order", feature::RUNS)?;
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
         let refusal = Refusal::new(Class::NotFound, "not_replicated", format!("{vm} is not replicated")).field("vm");
@@ -115,7 +115,7 @@ async fn observe(context: &AgentContext, memory: &mut Memory) {
             drop(commit(node, SiteChange::Profile(vm, profile)).await);
         }
     }
-    if state.level >= HISTORY_SINCE {
+    if state.level >= feature::HISTORY {
         let notes = service.notes().await;
         for Observed { vm, is_stuck, .. } in now.iter().filter(|seen| seen.is_sent) {
             let is_transient = notes.as_ref().ok().map(|notes| {

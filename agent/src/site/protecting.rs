@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Frequency, Protection, SiteChange, VmSpec};
@@ -18,7 +19,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::commands::{resolve_all, the_peer};
-use super::{RUNS_SINCE, commit, minutes, rerouting};
+use super::{commit, minutes, rerouting};
 use crate::decide::site;
 use crate::node::Node;
 use crate::node::levels::{check_frequency, known_everywhere};
@@ -73,7 +74,7 @@ pub(super) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
 /// Commits the rule, and enables the VMs that exist.
 pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "`site protect`", RUNS_SINCE)?;
+    known_everywhere(node, "`site protect`", feature::RUNS)?;
     let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
     let to = the_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
     let mut rule = usual_rule(&state, &to);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::point::{Point, PointState};
@@ -16,7 +17,7 @@ use landfall_store::State;
 
 use super::{ask_node, commit};
 use crate::decide::keep::dating::{name_of, was_here_by};
-use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
+use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::vms::actions::points::resolve_any;
@@ -59,7 +60,7 @@ pub async fn remove(
     selector: &VmSelector,
     request: PointRemove,
 ) -> Result<PointsRemoved, Refusal> {
-    known_everywhere(&context.node, "`point remove`", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "`point remove`", feature::HISTORY)?;
     if request.points.is_empty() == request.older_than_seconds.is_none() {
         return Err(Refusal::invalid("points", "", "give either points or older_than_seconds"));
     }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use landfall_api::shapes::vm::VmEnable;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::ask_peer;
-use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::decide::vms::verb::command_of;
 use crate::node::levels::known_everywhere;
 use crate::node::question;
 use crate::vms::actions::old_copy::{Prospect, once_yielded};
@@ -79,7 +80,7 @@ pub(super) fn request(to: &Fqdn, frequency: landfall_proto::model::Frequency, po
 /// Makes `to` the destination of `vm`, and with `is_home` its home. Only then an old copy that runs there is stopped.
 pub(super) async fn reroute(context: &AgentContext, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "another destination for a VM", HISTORY_SINCE)?;
+    known_everywhere(node, "another destination for a VM", feature::HISTORY)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
     let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);

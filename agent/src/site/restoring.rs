@@ -9,6 +9,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
@@ -23,7 +24,7 @@ use super::commands::{commit_plan, planned, status};
 use super::starting::Selection;
 use crate::decide::keep::dating::{self, name_of};
 use crate::decide::site::way_back::{self, Arrival};
-use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
+use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::rewind;
@@ -49,7 +50,7 @@ pub async fn begin(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let node = &context.node;
-    known_everywhere(node, "`vm restore`", HISTORY_SINCE)?;
+    known_everywhere(node, "`vm restore`", feature::HISTORY)?;
     let before = request.before.map(|time| time.0);
     let which =
         PointChoice { before: request.before.filter(|_| request.point.is_none()), point: request.point }.which()?;
@@ -138,7 +139,7 @@ async fn from_here(
         }
         found => found?,
     };
-    known_everywhere(&context.node, "`vm restore` to a point of this site", Level(6))?;
+    known_everywhere(&context.node, "`vm restore` to a point of this site", feature::RESTORE_ANYWHERE)?;
     state.refuse_rewind(vm)?;
     let rewind = history::rewind(context, vm, point.sequence, false).await?;
     let node = Some(name(state, rewind.node));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::doctor::Finding;
+use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -11,7 +12,6 @@ use tokio::time::timeout;
 
 use super::ask_node;
 use crate::decide::keep::reserve;
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::sight;
 use crate::vms::context::AgentContext;
 
@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_secs(2);
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let is_asked = |member: MemberId| {
-        (member == context.node.me || state.level >= HISTORY_SINCE)
+        (member == context.node.me || state.level >= feature::HISTORY)
             && state.replicas.values().any(|one| one.is_kept_at(member))
     };
     let of = async |member: MemberId| match timeout(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::SiteRequest;
@@ -13,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{ask_peer, commit, is_new_enough, minutes, protecting};
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::answers::fits;
 use crate::node::workers::Wake;
 use crate::node::workers::contained;
@@ -44,14 +44,11 @@ async fn count_unprotected(node: &Node) -> Unprotected {
     Unprotected { names, unexempt: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
 
-/// The first level at which a site is told whether its peer has rules of subnets.
-const RULES_TOLD_SINCE: Level = Level(6);
-
 /// Commits which VMs no node has any more. While a node is silent, nothing changes.
 async fn record_gone(node: &Node, state: &State) {
     let left: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
     let is_open = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
-    if let Some(site) = state.cap().filter(|_| state.level >= HISTORY_SINCE && left.iter().any(is_open))
+    if let Some(site) = state.cap().filter(|_| state.level >= feature::HISTORY && left.iter().any(is_open))
         && let Some(mut gone) = absent(node, &left).await.filter(|gone| gone.iter().any(is_open))
     {
         gone.truncate(fits(&gone));
@@ -71,7 +68,7 @@ fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteReques
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
     let mut news = Vec::from_iter(sent().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
-    if sent().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= HISTORY_SINCE) {
+    if sent().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
         let those = |are: &dyn Fn(VmId) -> bool| {
             let mut vms: Vec<VmId> = sent().filter(|vm| are(*vm)).collect();
             vms.truncate(fits(&vms));
@@ -86,7 +83,7 @@ fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteReques
         news.extend(in_parts(guests, |some| SiteRequest::GuestNetworks(Form, some)));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
-    if receives && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= RULES_TOLD_SINCE) {
+    if receives && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::SHARED_RULES) {
         news.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
     }
     news.extend(in_parts(plans, SiteRequest::Plans).chain(in_parts(proofs, SiteRequest::Proofs)));

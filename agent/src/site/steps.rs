@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -15,7 +16,6 @@ use tokio::time::{Instant, sleep};
 
 use super::{ask_node, commit, minutes};
 use crate::decide::site::{run_view, steps};
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::blocking::blocking;
 use crate::node::{Node, sight};
 use crate::vms::context::AgentContext;
@@ -76,7 +76,7 @@ async fn call(node: &Node, call: StepCall) -> StepOutcome {
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let is_asked = |member: MemberId| {
-        (member == context.node.me || state.level >= HISTORY_SINCE)
+        (member == context.node.me || state.level >= feature::HISTORY)
             && state.members.get(&member).is_some_and(|member| !member.witness)
     };
     let of = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), DEADLINE).await {

@@ -3,11 +3,9 @@
 //! It travels, is verified and is copied like any change set, but is never listed. Only its number tells it from a point.
 //! Parts have a range of numbers of their own, so they use up no number of a point.
 
+use crate::feature;
 use crate::level::Level;
 use crate::message::data::Tip;
-
-/// The level that has parts.
-pub const PARTS_SINCE: Level = Level(7);
 
 /// The numbers of parts.
 const NUMBERS: std::ops::Range<u64> = 1 << 62..1 << 63;
@@ -38,12 +36,12 @@ impl Tip {
 pub(super) mod leveled {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use super::{NUMBERS, PARTS_SINCE};
+    use super::NUMBERS;
     use crate::level;
 
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         if NUMBERS.contains(number) {
-            level::need(PARTS_SINCE);
+            level::need(feature::PARTS);
         }
         serializer.serialize_u64(*number)
     }
@@ -52,7 +50,7 @@ pub(super) mod leveled {
         let has_levels = !deserializer.is_human_readable();
         let number = u64::deserialize(deserializer)?;
         if has_levels && NUMBERS.contains(&number) {
-            level::check(PARTS_SINCE)?;
+            level::check(feature::PARTS)?;
         }
         Ok(number)
     }
@@ -83,7 +81,7 @@ mod tests {
     fn a_part_never_reaches_an_older_agent() {
         let part = tip(next_number(1, None));
         let mut bytes = encode(&part).unwrap();
-        assert_eq!((level_of(&bytes), decode(&bytes).ok()), (PARTS_SINCE, Some(part)));
+        assert_eq!((level_of(&bytes), decode(&bytes).ok()), (feature::PARTS, Some(part)));
         assert!(encode_answer(&part, Level(6)).is_err());
         bytes[0] = 6;
         assert!(decode::<Tip>(&bytes).is_err());

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::cap_address::CapAddress;
 use super::external::External;
 use super::succession::CaLine;
+use crate::feature;
 use crate::id::{ClusterName, Fingerprint, Fqdn, MemberId, NodeName, Position, UnixMillis};
 use crate::level::{Level, Since};
 
@@ -74,7 +75,7 @@ impl MemberList {
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.level.0 = self.level.0.min(level);
-        if level < Level(4) {
+        if level < feature::OUTSIDE_ADDRESSES {
             self.members.iter_mut().for_each(|member| member.outside = Since::default());
         }
         self

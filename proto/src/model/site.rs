@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::plan::shorten;
+use crate::feature;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Level};
 use crate::model::{
@@ -240,7 +241,7 @@ impl SiteRun {
 
     /// The most VMs of a run at `level`.
     pub fn vms_max(level: Level) -> usize {
-        if level >= Level(5) { Self::VMS_MAX_SINCE_5 } else { Self::VMS_MAX }
+        if level >= feature::LARGE_RUNS { Self::VMS_MAX_SINCE_5 } else { Self::VMS_MAX }
     }
 
     /// The row of a VM.

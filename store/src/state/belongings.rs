@@ -4,6 +4,7 @@
 //! the VM keeps its home, its lineage and its old copies. All of it but the old copies ends with `site adopt`, or with `vm disable`
 //! of a VM that is at home.
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::PromotionId;
@@ -29,7 +30,7 @@ impl State {
     }
 
     fn change_belongings(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
-        if self.level >= Level(6) {
+        if self.level >= feature::BELONGINGS {
             self.change_origin(vm, change);
         }
     }
@@ -75,7 +76,7 @@ impl State {
 
     /// `from` is about to place a replica of `vm`. If that site keeps lineages and names none, it has adopted the VM.
     pub(super) fn learn_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
-        let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= Level(6));
+        let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= feature::BELONGINGS);
         if self.awaits_unreplicated(vm) && keeps_lineages && lineage.is_none() {
             self.record_return(vm);
             self.forget_belongings(vm);

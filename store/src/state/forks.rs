@@ -8,6 +8,7 @@
 //!       '--------- 8 = 4   9   10                          the VM's own points, after a failover from point 4
 //! ```
 
+use landfall_proto::feature;
 use landfall_proto::id::{Epoch, UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, Outcome, PointName, PromotionId, SeenDisk, StayStep};
@@ -65,7 +66,7 @@ impl State {
 
     /// Whether every host of this site knows the own points of a failed-over VM.
     pub fn knows_own_points(&self) -> bool {
-        self.level >= Level(6)
+        self.level >= feature::OWN_POINTS
     }
 
     /// The fork that every copy of the replica of `vm` follows.

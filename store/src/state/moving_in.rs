@@ -1,5 +1,6 @@
 //! A VM that was failed over to its home moves into its own images: one failover ends, and the next begins where it did.
 
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, Outcome, PointName, Progress, PromotionId, PromotionState, RunStep, SiteRun};
@@ -13,7 +14,10 @@ impl State {
         let Some(promotion) = self.promotions.get(&vm) else { return false };
         let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
         let has_moved_in = |run: &SiteRun| departure_in(run, vm) == promotion.id;
-        self.level >= Level(5) && is_open && promotion.order.is_none() && !self.site.runs.values().any(has_moved_in)
+        self.level >= feature::MOVING_IN
+            && is_open
+            && promotion.order.is_none()
+            && !self.site.runs.values().any(has_moved_in)
     }
 
     /// The failover under which `vm` goes on, while a run waits for it to stop and move in.

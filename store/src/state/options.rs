@@ -1,5 +1,6 @@
 //! What an operator had set for a VM whose replication has ended, for the day when it is enabled again.
 
+use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Bandwidth, Boot, VmPlan};
@@ -31,7 +32,7 @@ impl State {
     pub(super) fn retain_options(&mut self, vm: VmId) {
         let record = self.vm(vm);
         let points = record.primary.map(|one| one.recovery_points).or(record.replica.map(|one| one.recovery_points));
-        let Some(recovery_points) = points.filter(|_| self.level >= Level(5)) else { return };
+        let Some(recovery_points) = points.filter(|_| self.level >= feature::FORMER_OPTIONS) else { return };
         let options = FormerOptions {
             boot: self.site.boot(vm),
             recovery_points,

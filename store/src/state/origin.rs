@@ -4,6 +4,7 @@
 //! ceases to hold, and it outlasts the replication.
 
 use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::feature;
 use landfall_proto::id::{Fingerprint, Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{
@@ -63,7 +64,7 @@ impl State {
     /// The old copies of the VMs that have been here or replicated here, and whose failover is over. Their sites are notified
     /// until they give way: the site that runs such a VM may not be paired with them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
-        let counts = |vm: &VmId| self.level >= Level(6) || self.is_here(*vm) || self.replicas.contains(vm);
+        let counts = |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_here(*vm) || self.replicas.contains(vm);
         let known = self.site.origins.iter().filter(move |(vm, _)| counts(vm));
         known.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
     }
@@ -100,8 +101,9 @@ impl State {
         let is_other = |site: &Fqdn| Some(site) != self.cap() && site != from;
         let home = said.home.clone().filter(|home| is_other(home) && !vm.is_home);
         // The VM may have left this site before `from` has heard of an old copy. Its silence does not end that copy.
-        let is_unheard =
-            |old: &&OldCopy| self.level >= Level(6) && said.old_copies.iter().all(|one| one.site != old.site);
+        let is_unheard = |old: &&OldCopy| {
+            self.level >= feature::THIRD_SITES && said.old_copies.iter().all(|one| one.site != old.site)
+        };
         let old_copies = said.old_copies.iter().chain(known.old_copies.iter().filter(is_unheard));
         let old_copies = old_copies.filter(|old| is_other(&old.site)).take(limits::OLD_COPIES);
         let home_ca = known.home_ca.filter(|_| known.home == home);
@@ -151,13 +153,13 @@ impl State {
     pub fn may_claim_branch(&self, vm: VmId, site: &Fqdn) -> bool {
         let record = self.vm(vm);
         let is_open = record.departure.is_none() && record.rival.is_some_and(|rival| rival.keep != Some(Side::Here));
-        self.level >= Level(6) && is_open && self.is_third_site(vm, site)
+        self.level >= feature::THIRD_SITES && is_open && self.is_third_site(vm, site)
     }
 
     fn is_third_site(&self, vm: VmId, site: &Fqdn) -> bool {
         let group = |site| self.permit(site).ok().map(|permit| permit.trust_group);
         let Some(primary) = self.primaries.get(&vm).filter(|primary| primary.to != *site) else { return false };
-        let is_alike = self.level >= Level(5) && group(site).is_some() && group(site) == group(&primary.to);
+        let is_alike = self.level >= feature::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
         is_alike || self.has_idle_replica(vm, site)
     }
 
@@ -176,7 +178,7 @@ impl State {
     pub(super) fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
         let mut origin = self.site.origins.take(&vm).map(|origin| Origin::clone(&origin)).unwrap_or_default();
         change(&mut origin);
-        if self.level >= Level(5) && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS {
+        if self.level >= feature::ORIGINS && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS {
             self.site.origins.put(vm, origin);
         }
     }

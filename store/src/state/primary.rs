@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, Bandwidth, Frequency, Outcome, Primary, VmSpec};
@@ -133,7 +134,7 @@ impl State {
         if !gone {
             self.refuse_departing(vm)?;
             if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
-                && !(self.level >= Level(5) && self.overrules(vm))
+                && !(self.level >= feature::SUSPECT_SITES && self.overrules(vm))
             {
                 self.refuse_branched(vm)?;
             }
@@ -142,7 +143,7 @@ impl State {
         self.end_primary(entry, vm, None);
         self.retain_lineage(vm);
         self.departures.take(&vm);
-        if self.level >= Level(5) {
+        if self.level >= feature::ORIGINS {
             self.tests.take(&vm);
         }
         if let Some(primary) = self.primaries.take(&vm) {

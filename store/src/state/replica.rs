@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use landfall_proto::feature;
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, VmSpec};
@@ -11,10 +12,6 @@ use super::authorization::Permit;
 use super::vm::{check_points, check_vm};
 use super::{Entry, State};
 use crate::limits;
-
-/// From this level on a replica stays with its primary. Members of a lower one apply the same entries by the older rule,
-/// by which any cluster of the trust group became the primary by placing the replica.
-const STAYS_WITH_PRIMARY: Level = Level(2);
 
 /// The most points of replaced primaries that one replica retains: each makes its chains of overlays longer.
 const REPLACED_MAX: usize = 4;
@@ -106,7 +103,7 @@ impl State {
         // Read at the asking cluster, whose version may be older than this one.
         let (here, owner) = (self.named(), &replica.primary);
         let message = format!("{here} keeps the replica of a VM with this UUID for {owner}: {}", replica.vm.name);
-        let knows = self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= STAYS_WITH_PRIMARY);
+        let knows = self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
         let moved = match knows {
             true => "add `--take-over`: the replica and its recovery points stay".to_owned(),
             false => format!("run `landfall vm disable {vm}` there first, or at {here} if {owner} is gone"),
@@ -148,7 +145,7 @@ impl State {
         }
         if let Some(replica) = self.replicas.get(&id) {
             Self::check_trust(replica, request.primary, &permit)?;
-            if self.level >= STAYS_WITH_PRIMARY {
+            if self.level >= feature::FIXED_PRIMARY {
                 self.refuse_other_primary(id, request.primary)?;
             }
             let elsewhere = replica.receiver() != holder && !self.returns.contains(&id);
@@ -233,7 +230,7 @@ impl State {
         let replica = self.require_replica(vm.id)?;
         self.refuse_promoted(vm.id)?;
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
-        if self.level >= STAYS_WITH_PRIMARY {
+        if self.level >= feature::FIXED_PRIMARY {
             self.refuse_other_primary(vm.id, primary)?;
         }
         check_vm(vm)?;

@@ -4,6 +4,7 @@
 //! become a point. `Released` allows the first write, and ends the right to cancel. From then on both hold until the images are
 //! whole, also if the run or the replication ends.
 
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
@@ -57,7 +58,7 @@ impl State {
     /// The restore of `vm` that only waits for the guest or for its first point. Another restore, such as its undo, ends it.
     pub fn restore_that_gives_way(&self, vm: VmId) -> Option<u64> {
         let (number, _, row) = self.site.restore_of(vm)?;
-        (self.level >= Level(6) && row.progress.step >= RunStep::Booting).then_some(number)
+        (self.level >= feature::RESTORE_ANYWHERE && row.progress.step >= RunStep::Booting).then_some(number)
     }
 
     /// Prepares the beginning of a restore of `vm`, by either way.
@@ -97,7 +98,7 @@ impl State {
             has_lost_node && (RunStep::Stopped..=RunStep::Released).contains(&row.progress.step)
         };
         let vms: Vec<VmId> = self.site.restores().map(|(.., row)| row).filter(may_write).map(|row| row.vm).collect();
-        if self.level >= Level(6) {
+        if self.level >= feature::HALF_RESTORED {
             vms.into_iter().for_each(|vm| self.site.half_restored.put(vm, ()));
         }
     }
@@ -150,7 +151,7 @@ impl State {
         }
         self.advance(entry, (number, vm, from), progress, None)?;
         match progress.step {
-            RunStep::Released if self.level >= Level(6) => self.site.half_restored.put(vm, ()),
+            RunStep::Released if self.level >= feature::HALF_RESTORED => self.site.half_restored.put(vm, ()),
             RunStep::Starting => _ = self.site.half_restored.take(&vm),
             RunStep::Booting => _ = self.site.debts.take(&vm),
             _ => {}

@@ -8,6 +8,7 @@
 //! A branch is recorded where the VM was, as a [`Rival`]. Which of two promotions are siblings says the parent that both
 //! name; clocks say nothing.
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side};
@@ -174,7 +175,7 @@ impl State {
 
     pub(super) fn refuse_detaching(&self) -> Result<(), Refusal> {
         let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
-        let most = if self.level >= Level(5) { limits::ORIGINS } else { limits::DETACHED };
+        let most = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
         Self::room(detached, most, "VMs of sites that were given up")
     }
 
@@ -204,7 +205,7 @@ impl State {
             return Err(refused("other_promotion", message, COMPARE_STATUS));
         }
         // The choice is made with the site that runs it.
-        if is_third && self.level >= Level(6) {
+        if is_third && self.level >= feature::THIRD_SITES {
             self.turn_to(entry, vm, &rival.from);
         } else if is_third {
             self.send_to(entry, vm, &rival.from);

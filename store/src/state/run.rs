@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
@@ -142,7 +143,7 @@ impl State {
         }
         self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
         Self::room(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
-        let is_failback = run.goal == Goal::Failback && self.level >= Level(5);
+        let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
         let mut seen = BTreeSet::new();
         let is_foreign = |row: &&RunVm| {
             // It may replicate to a third site meanwhile.
@@ -177,7 +178,7 @@ impl State {
     fn make_room_for(&mut self, run: &SiteRun) {
         let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
-        while is_full || (self.level >= Level(5) && rows(self) > limits::RUN_ROWS) {
+        while is_full || (self.level >= feature::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
             // One peer's runs must not push another's out: they go first.
             let own = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
             let has_many =
@@ -186,7 +187,7 @@ impl State {
             let oldest = self.site.runs.iter().find(|(_, old)| goes(old)).map(|(number, _)| *number);
             oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
             let Some(gone) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
-            if self.level >= Level(5) {
+            if self.level >= feature::LARGE_RUNS {
                 self.retain_recovered(&gone);
             }
             is_full = false;
@@ -239,7 +240,7 @@ impl State {
         }
         let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
         let named = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
-        match (step, named.filter(|_| self.level >= Level(5) && self.has_vm_itself(vm))) {
+        match (step, named.filter(|_| self.level >= feature::HISTORY && self.has_vm_itself(vm))) {
             (Some(FailoverStep::Test { id, point, .. }), Some(node)) => {
                 drop(self.test_beside(entry, vm, *id, *point, node)?)
             }

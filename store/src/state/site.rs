@@ -1,6 +1,7 @@
 //! The site as a whole: the rule that protects every VM, the plan, and the tables of runs and kept points.
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
@@ -258,7 +259,7 @@ impl State {
     pub(super) fn retain_sent_as(&mut self, primary: &Primary) {
         let options =
             SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone(), regained: Since(None) };
-        if self.level >= Level(4) && options != SentAs::default() {
+        if self.level >= feature::RUNS && options != SentAs::default() {
             self.site.sent_as.put(primary.vm.id, options);
         }
     }

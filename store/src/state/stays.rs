@@ -7,6 +7,7 @@
 //!                '-- the VM's stay here --'
 //! ```
 
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, KnownDisk, PromotionId, SeenDisk, TakenIn};
@@ -101,7 +102,7 @@ impl State {
 
     /// `vm` starts here from the point `from`.
     pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
-        if self.level >= Level(6) {
+        if self.level >= feature::STAYS {
             self.forget_unreplicated_points();
             self.site.cancel_stay(vm);
             self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.at, next: None }));

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::level::Level;
 use landfall_proto::model::{Hold, HoldReason};
 use landfall_proto::planted::{self, Bug};
@@ -219,17 +220,17 @@ impl Shared {
 
     /// Whether sparse leaf hashes and overwritten bases are understood by every program that may come to read them.
     pub(super) fn has_new_forms(&self) -> bool {
-        self.wants.level() >= Level(4)
+        self.wants.level() >= feature::THIN_REPLICAS
     }
 
     /// Whether every program that may come to read the files merges a chain rightly in which a point skips older ones.
     pub(super) fn may_skip_points(&self) -> bool {
-        self.wants.level() >= Level(6)
+        self.wants.level() >= feature::SKIPPED_POINTS
     }
 
     /// Whether every copy takes parts.
     pub(super) fn has_parts(&self) -> bool {
-        self.wants.level() >= landfall_proto::message::part::PARTS_SINCE
+        self.wants.level() >= feature::PARTS
     }
 
     /// Ends the copies under way: a file that they have listed is about to be replaced.

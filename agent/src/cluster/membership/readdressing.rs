@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::endpoint::Target;
+use landfall_proto::feature;
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Command, External, Member, MemberList};
 use landfall_proto::redirects::NodeAddresses;
@@ -34,9 +35,6 @@ const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(7);
 /// How long a node that was started waits for a leader before it announces addresses that the list has already. The
 /// list may be older than what the others have: the node may have moved twice.
 const LEADER_PATIENCE: Duration = Duration::from_secs(10);
-
-/// The level whose member lists have `outside` and `tcp_listen`.
-pub const OUTSIDE_SINCE: Level = Level(4);
 
 /// The addresses that this node's file announces.
 pub fn own_addresses(node: &Node) -> NodeAddresses {
@@ -115,7 +113,7 @@ async fn announce_if_due(node: &Node, own: NodeAddresses, memory: &mut Memory) {
 
 /// The keys `outside` and `tcp_listen` of this node's file, once its cluster can commit them.
 fn announced_outside(node: &Node) -> External {
-    if node.state().level >= OUTSIDE_SINCE { node.external.clone() } else { External::default() }
+    if node.state().level >= feature::OUTSIDE_ADDRESSES { node.external.clone() } else { External::default() }
 }
 
 /// Waits until the member list has this node's `outside` and `tcp_listen`: a new cluster needs a moment for that.
@@ -125,7 +123,8 @@ pub async fn until_announced(node: &Node) -> Result<(), Refusal> {
     if node.external.is_empty() || timeout(ANNOUNCE_DEADLINE, states.wait_for(is_listed)).await.is_ok() {
         return Ok(());
     }
-    known_everywhere(node, "`outside` or `tcp_listen` in this host's file", OUTSIDE_SINCE).and(Err(no_quorum()))
+    known_everywhere(node, "`outside` or `tcp_listen` in this host's file", feature::OUTSIDE_ADDRESSES)
+        .and(Err(no_quorum()))
 }
 
 fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {

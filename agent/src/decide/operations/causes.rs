@@ -2,11 +2,11 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::Replica;
 use landfall_store::state::State;
 
-use crate::decide::site::RUNS_SINCE;
 use crate::decide::vms::health::{POINT_LATE, SENDER_SILENT};
 use crate::decide::vms::view::RUNS_TWICE;
 
@@ -20,7 +20,7 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     let mut remedy =
         "find out whether that site is down, or only the line to it; in that case its VMs still run".to_owned();
     let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
-    if state.level >= RUNS_SINCE && state.replicas.values().any(waits) {
+    if state.level >= feature::RUNS && state.replicas.values().any(waits) {
         remedy += &format!(". If it is down, `landfall site failover {cap}` starts them all here");
     }
     Finding {

@@ -23,9 +23,6 @@ use landfall_store::State;
 use crate::decide::failover::network::{cannot_readdress, passed_over};
 use crate::decide::site::run_view::{NOTHING_PROVEN, noun, state_of, vms};
 
-/// The level that knows sites as a whole.
-pub const RUNS_SINCE: Level = Level(4);
-
 /// For so long after its time a drill still begins. Later it would take memory during the working day.
 const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
 

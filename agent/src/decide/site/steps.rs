@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_api::shapes::doctor::Finding;
+use landfall_proto::feature;
 use landfall_proto::id::NodeName;
 use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
 use landfall_proto::refusal::quoted;
@@ -13,7 +14,6 @@ use super::run::Order;
 use super::run_view::result;
 use super::warning;
 use crate::decide::failover::network::chosen_here;
-use crate::decide::vms::verb::HISTORY_SINCE;
 
 /// `orders` of a run that has steps: with those that are due, and without what must wait for them.
 pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) -> Vec<Order> {
@@ -79,7 +79,7 @@ pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Findi
             found.push(warning("steps_differ", node, message, remedy.to_owned()));
         }
     }
-    if state.level < HISTORY_SINCE && !its.is_empty() {
+    if state.level < feature::HISTORY && !its.is_empty() {
         let message = "its steps do not run while a host of this site has an older version".to_owned();
         found.push(warning(
             "step_unusable",

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use landfall_api::shapes::next::Phase as Shown;
 use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_proto::feature;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::Command;
 
@@ -168,7 +169,7 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
 #[test]
 fn a_site_that_knows_runs_names_the_failback_before_its_single_steps() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
-    away.level = crate::decide::site::RUNS_SINCE;
+    away.level = feature::RUNS;
     let shown = view(&away, &away.vm(VM), &Reports::default(), well());
     let step = shown.next.unwrap().sentence;
     let expected = format!("once its home answers, `landfall site failback` brings it back; or step by step: {step}");

@@ -11,9 +11,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-/// The level that knows a [`HistoryStep`], and dates every point.
-pub const HISTORY_SINCE: Level = Level(5);
-
 /// The command that commits `step`.
 pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
     Command::Site(Form, Box::new(SiteChange::History(Form, vm, step)))

@@ -5,6 +5,7 @@ use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::next::{self, Action, NextStep};
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
 use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
@@ -16,7 +17,6 @@ use super::health::{NO_SENDER, POINT_LATE, SENDER_SILENT};
 use super::next_step::{Observed, command, next_step};
 use super::reason::{Reasons, Verdict};
 use crate::decide::operations::causes::{PRIMARY_SILENT, span};
-use crate::decide::site::RUNS_SINCE;
 
 /// The code of a replica that has only the disks with which its VM left.
 const OLD_DISKS: &str = "old_disks";
@@ -98,7 +98,7 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
 /// The `next` step in words. If that is one of the many on the way home, the one command for all of them comes first.
 fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
     let is_way_home = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
-    match is_way_home && vm.is_failed_over() && state.level >= RUNS_SINCE {
+    match is_way_home && vm.is_failed_over() && state.level >= feature::RUNS {
         true => format!(
             "once its home answers, `landfall site failback` brings it back; or step by step: {}",
             next.sentence

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::site::Signs;
@@ -138,7 +139,7 @@ impl Failover {
                 *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
             });
         }
-        if !own.excluded.is_empty() && self.node.state().level >= Level(5) {
+        if !own.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
             let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own.excluded.clone());
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
@@ -55,7 +56,7 @@ impl Failover {
             if state.vm(vm).is_failed_over() {
                 let level = state.peers.get(&to).map_or(Level::FIRST, |peer| peer.list.level.0).min(state.level);
                 let unsent = sum(&load, |disk| disk.written_bytes);
-                let passing_bytes = if level >= Level(7) { unsent.min(SPOOL_LEAST) } else { unsent };
+                let passing_bytes = if level >= feature::PARTS { unsent.min(SPOOL_LEAST) } else { unsent };
                 needs.push(RoomNeed { passing_bytes, ..this.need_of_indexes(&load)? });
             } else if let Some(folder) = this.folder_for(&state, vm, &to) {
                 // Afterwards its disks become a replica here.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, SiteChange};
@@ -48,7 +49,9 @@ impl Failover {
     /// Commits the pending start for a `vm` that runs, and is about to be shut down.
     pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node.state();
-        let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= Level(6)) else { return Ok(()) };
+        let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
+            return Ok(());
+        };
         let earlier = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {

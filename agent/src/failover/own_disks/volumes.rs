@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, LaunchImage, Member, PromotionId, SiteChange};
@@ -59,7 +60,10 @@ impl Failover {
     /// The other nodes that run VMs. Below level 5 none can bar a volume for this one.
     fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
         let me = self.node.me;
-        state.members.values().filter(move |member| state.level >= Level(5) && !member.witness && member.id != me)
+        state
+            .members
+            .values()
+            .filter(move |member| state.level >= feature::VOLUME_BARS && !member.witness && member.id != me)
     }
 
     /// Why `volumes` cannot be written, as far as that is known without asking.

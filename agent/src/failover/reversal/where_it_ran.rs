@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
@@ -107,7 +108,7 @@ impl Failover {
 
     /// Commits what `images` take. Until then the whole size of thin disks counts as needed, and the storage as full.
     async fn commit_room(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
-        if self.node.state().level < Level(2) || replica.allocated.0.is_some() {
+        if self.node.state().level < feature::REPLICA_SIZES || replica.allocated.0.is_some() {
             return Ok(());
         }
         let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
@@ -167,7 +168,7 @@ impl Failover {
 
 /// The point that was made of the old disks, if this site records that. Blocks.
 fn taken_in(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
-    let Some(newest) = store.manifest().newest().filter(|_| state.level >= Level(6)) else { return Ok(None) };
+    let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
     // After points of its own, the VM's stay has begun with whichever was the newest.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first = |from: u64| if from > newest.sequence { before } else { from };

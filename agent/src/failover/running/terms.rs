@@ -2,6 +2,7 @@
 //! had here if this is its home.
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
@@ -30,7 +31,8 @@ impl Failover {
     pub(in crate::failover) async fn share_definition(&self, vm: VmId) -> Result<(), Refusal> {
         let (state, own) = (self.node.state(), self.retired_here(vm).await?);
         let is_new = |own: &HomeDefinition| state.home_definition(vm).is_none_or(|known| known.left_by != own.left_by);
-        let fits = |own: &HomeDefinition| state.level >= Level(4) && own.xml.len() <= HOME_DEFINITION_MAX;
+        let fits =
+            |own: &HomeDefinition| state.level >= feature::HOME_DEFINITIONS && own.xml.len() <= HOME_DEFINITION_MAX;
         let Some(definition) = own.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
         self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
     }

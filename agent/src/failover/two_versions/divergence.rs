@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
 use landfall_proto::planted::{self, Bug};
@@ -19,7 +20,7 @@ use landfall_store::state::ONLY_FROM_AWAY;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
 use crate::node::Node;
 use crate::node::peers;
@@ -119,7 +120,7 @@ impl Failover {
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
         let answer = peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?;
-        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= HISTORY_SINCE {
+        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= feature::HISTORY {
             // Otherwise this choice would stand for good, and bar the way home.
             self.node.proposer.commit(command_of(vm, HistoryStep::Reopen(rival.id))).await?;
         }
@@ -137,7 +138,7 @@ impl Failover {
 
 /// Commits a step that the other site asks for, unless that site is suspect and the step would end the VM here.
 pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    let command = match node.state().level >= HISTORY_SINCE {
+    let command = match node.state().level >= feature::HISTORY {
         true => command_of(vm, HistoryStep::Obey(Box::new(step))),
         false => {
             // The probe brings this node's state up to date: the older members cannot check this when they apply it.

@@ -2,10 +2,10 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::level::Level;
 use landfall_proto::message::control::Traffic;
 use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
-use landfall_proto::message::part::PARTS_SINCE;
 use landfall_replica::folder::Begun;
 use landfall_replica::image::extent;
 use landfall_replica::image::index::UNKNOWN;
@@ -17,9 +17,6 @@ use tokio::time::Instant;
 use super::{Admitted, Receiver};
 use crate::keep::copies::passing::Passing;
 use crate::keep::replicas::meter::Meter;
-
-/// The first level at which nodes recognise the content of a renamed disk.
-const FOLLOWS_NAMES: Level = Level(2);
 
 impl Receiver {
     /// Works off the requests of one session on a thread that may block.
@@ -82,7 +79,7 @@ impl Receiver {
         match request {
             // Copies of an older version would take the disk for a new one, so everything must come.
             DataRequest::Compare { disk, count, .. }
-                if store.is_renamed(&disk) && self.node.state().level < FOLLOWS_NAMES =>
+                if store.is_renamed(&disk) && self.node.state().level < feature::RENAMED_DISKS =>
             {
                 Ok(Some(DataAnswer::Hashes(vec![UNKNOWN; count.min(COMPARE_MAX) as usize])))
             }
@@ -99,7 +96,7 @@ impl Receiver {
             }
             DataRequest::Begin(set) => {
                 self.check(admitted, true)?;
-                if set.tip.is_part() && self.node.state().level < PARTS_SINCE {
+                if set.tip.is_part() && self.node.state().level < feature::PARTS {
                     return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
                 }
                 let stays = !set.tip.is_part() && self.replicas.stays(&self.replica(admitted)?, &store, &set);

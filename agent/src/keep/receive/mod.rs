@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
+use landfall_proto::feature;
 use landfall_proto::frame;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
 use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
-use landfall_proto::message::part::PARTS_SINCE;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
@@ -235,7 +235,7 @@ impl Receiver {
         let (this, replica) = (self.clone(), replica.clone());
         let stood = blocking(move || {
             this.replicas.follow_fork(&replica, &mut guard)?;
-            if level < PARTS_SINCE {
+            if level < feature::PARTS {
                 // The VM has migrated to a host of an older version, which can only go on from a point.
                 guard.take_up(&epochs)?;
                 guard.drop_parts()?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::endpoint::Link;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Level;
 use tokio::time::sleep;
@@ -21,7 +22,7 @@ pub(super) struct Working<'a> {
 
 impl<'a> Working<'a> {
     pub(super) fn new(replicas: &'a Replicas, vm: VmId, link: &Link) -> Self {
-        Self { replicas, vm, is_understood: link.level() >= Level(4) }
+        Self { replicas, vm, is_understood: link.level() >= feature::WORKING_NOTICES }
     }
 
     /// Completes when a report is due; never for a sender of an older version.

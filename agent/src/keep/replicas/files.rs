@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
@@ -125,7 +126,7 @@ async fn measure(replicas: &Replicas) {
     let node = replicas.node();
     let state = node.state();
     let held = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
-    for replica in held.filter(|_| state.level >= Level(2)) {
+    for replica in held.filter(|_| state.level >= feature::REPLICA_SIZES) {
         let (vm, epoch) = (replica.vm.id, replica.epoch);
         let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
         let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };

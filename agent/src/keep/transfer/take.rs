@@ -10,6 +10,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
+use landfall_proto::feature;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
@@ -278,7 +279,7 @@ impl Copy {
 
     /// Finds out where the large files of a pass have holes, if the holder can tell.
     async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
-        if self.session.link.level() < Level(4) {
+        if self.session.link.level() < feature::THIN_REPLICAS {
             return Ok(import);
         }
         for (file, bytes) in import.large_files() {

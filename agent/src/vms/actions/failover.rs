@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Point, PointState};
@@ -245,7 +246,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
                 primary::ask(context, &state, replica, request.force, &mut prepared).await;
-                prepared.choice.if_died.take_if(|_| state.level < Level(4));
+                prepared.choice.if_died.take_if(|_| state.level < feature::LOSS_IF_DIED);
             }
         }
         FailoverAction::Planned => {

@@ -1,5 +1,6 @@
 //! `network`: failover addresses and rules of subnets, and what they would come to.
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica, RuleServers, SiteChange};
@@ -8,7 +9,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::failover::network::{Origin, Planned, cannot_readdress, passed_over, plan, planned};
-use crate::decide::vms::verb::HISTORY_SINCE;
 use crate::node::Node;
 use crate::node::levels::known_everywhere;
 use crate::vms::status::census::resolve;
@@ -237,7 +237,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     let command = if servers == RuleServers::default() {
         Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
     } else {
-        known_everywhere(node, "a rule with --gateway or --dns", HISTORY_SINCE)?;
+        known_everywhere(node, "a rule with --gateway or --dns", feature::HISTORY)?;
         Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
     };
     node.proposer.commit(command).await?;

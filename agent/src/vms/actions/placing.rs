@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget};
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
@@ -25,14 +26,11 @@ const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a caller who waits for the first point waits at most for a site that is slow to confirm the replica.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(100);
 
-/// The first level that can describe images.
-const SAYS_IMAGES: Level = Level(2);
-
 /// The formats of the images of `vm`, if this cluster can commit them.
 pub(crate) fn formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
     let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
     let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
-    if level >= SAYS_IMAGES { formats.collect() } else { BTreeMap::new() }
+    if level >= feature::IMAGE_FORMATS { formats.collect() } else { BTreeMap::new() }
 }
 
 /// The allocated bytes of the images of `vm`; `None` if that is unknown for any, or all are fully allocated.
@@ -88,7 +86,7 @@ async fn ask(
         return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
     let state = context.node.state();
-    let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= SAYS_IMAGES);
+    let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::IMAGE_FORMATS);
     let (Some(peer), Some(allocated)) = (peer, allocated(vm, images)) else {
         return context.senders.place(to, vm, *frequency, recovery_points).await;
     };
@@ -130,7 +128,7 @@ mod tests {
         assert_eq!(allocated(&vm, &[image("vda", Some(1))]), None);
 
         let images = [image("vda", None), image("vdc", None)];
-        let recorded = formats(SAYS_IMAGES, &vm, &images);
+        let recorded = formats(feature::IMAGE_FORMATS, &vm, &images);
         assert_eq!(recorded.keys().map(DiskTarget::as_str).collect::<Vec<_>>(), ["vda"], "replicated disks alone");
         assert!(formats(Level::FIRST, &vm, &images).is_empty());
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::restart::{Restart, RestartedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
@@ -106,7 +107,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
 
 /// Checks all VMs first, so that none stops if one cannot move.
 pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-    known_everywhere(&context.node, "--restart", Level(6))?;
+    known_everywhere(&context.node, "--restart", feature::OWN_POINTS)?;
     let state = context.node.state();
     let to = request.to.as_ref().map(|to| member(&state, to, "to")).transpose()?;
     let replicas = meant(context, &state, &request).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::Point;
@@ -17,7 +18,7 @@ use landfall_store::state::check_room_for_label;
 
 use super::points::{POINT_DEADLINE, resolve_any};
 use crate::decide::keep::dating::{self, name_of};
-use crate::decide::vms::verb::{HISTORY_SINCE, no_replica};
+use crate::decide::vms::verb::no_replica;
 use crate::node::answers::mismatched;
 use crate::node::levels::known_everywhere;
 use crate::node::{assignment, question, rewind};
@@ -165,7 +166,7 @@ async fn keeper(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point
 
 /// The trail of a VM. The site that sends it shows that of the other one.
 pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
-    known_everywhere(&context.node, "a trail", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "a trail", feature::HISTORY)?;
     let (vm, state, asked) =
         (resolve_any(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
     let (site, answer) = match state.primaries.get(&vm) {
@@ -177,7 +178,7 @@ pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -
 
 /// Makes a point at this site, which stays for some minutes.
 pub async fn make(context: &AgentContext, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
-    known_everywhere(&context.node, "--before for one VM", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "--before for one VM", feature::HISTORY)?;
     let which = choice.which()?;
     made_here(context, resolve_any(context, vm).await?, which).await.map(Into::into)
 }
@@ -196,7 +197,7 @@ pub(crate) async fn disks_here(context: &AgentContext, vm: VmId, number: u64) ->
 
 /// Why the points of a VM stay: those of this site, and those of the site that it is sent to.
 pub async fn holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-    known_everywhere(&context.node, "showing why points stay", Level(6))?;
+    known_everywhere(&context.node, "showing why points stay", feature::STAYS)?;
     let vm = resolve_any(context, vm).await?;
     let state = context.node.state();
     let listed = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
@@ -231,7 +232,7 @@ pub(crate) async fn make_if_tick(context: &AgentContext, vm: VmId, asked: Option
 
 /// `point create`.
 pub async fn create(context: &AgentContext, vm: &VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
-    known_everywhere(&context.node, "`point create`", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "`point create`", feature::HISTORY)?;
     let (vm, state) = (resolve(&context.node, vm).await?, context.node.state());
     let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
     Label::check(&text, seconds)?;

@@ -3,6 +3,7 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::feature;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal};
@@ -15,7 +16,7 @@ use crate::vms::status::census::resolve;
 /// Gives the images of `selector` up.
 pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
     let node = &context.node;
-    known_everywhere(node, "`vm unbar`", Level(6))?;
+    known_everywhere(node, "`vm unbar`", feature::HALF_RESTORED)?;
     // A VM that has left, and is not replicated, is known only by its UUID.
     let vm = match selector.to_string().parse() {
         Ok(vm) => vm,

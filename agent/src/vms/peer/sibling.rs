@@ -1,5 +1,6 @@
 //! Answering the cluster at the other end of a relationship: keeping a replica of what runs there, and branches.
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
@@ -12,7 +13,7 @@ use landfall_store::state::keep_what_runs_at;
 
 use super::release;
 use crate::decide::keep::placement::{self, PlacementRequest};
-use crate::decide::vms::verb::{HISTORY_SINCE, command_of};
+use crate::decide::vms::verb::command_of;
 use crate::failover::two_versions::divergence::{obey, stands};
 use crate::node::sight;
 use crate::vms::context::AgentContext;
@@ -53,7 +54,8 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
     if kept && state.lineage(vm) == Some(back.id) {
         return Ok(Vec::new());
     }
-    if state.level >= HISTORY_SINCE && state.may_be_gone(vm) && absent(&context.node, &[vm]).await == Some(vec![vm]) {
+    if state.level >= feature::HISTORY && state.may_be_gone(vm) && absent(&context.node, &[vm]).await == Some(vec![vm])
+    {
         return take_first_copy(context, from, asked).await;
     }
     let mut blockers = state.return_blockers(vm, back.id, parent, from);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_proto::feature;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::Primary;
@@ -45,7 +46,7 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     // Files that travel matter only if the other site cannot use them.
     let is_older = |vm| {
         let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
-        peer.is_some_and(|peer| peer.list.level.0 < Level(4))
+        peer.is_some_and(|peer| peer.list.level.0 < feature::BOOT_FILES)
     };
     let counts = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_older(note.vm);
     let finding = |(at, Note { vm, code, message, remedy }): (NodeName, Note)| {

@@ -1,6 +1,7 @@
 //! A site command that meets an earlier run: whether it asks for the same, and what `site cancel` takes back.
 
 use landfall_api::shapes::Utc;
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
@@ -8,7 +9,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::decide::site::run_view::noun;
-use crate::decide::vms::verb::HISTORY_SINCE;
 
 /// The code of the fault of a VM that is left out on request.
 pub const EXCEPTED: &str = "excepted";
@@ -102,7 +102,7 @@ pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let is_final = |one: &&Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
     let since =
         record.promotion.filter(is_final).map(|one| one.started_at).or(record.primary.map(|one| one.created_at));
-    let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= HISTORY_SINCE;
+    let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
     is_asked && since.is_some_and(|since| since <= run.begun_at) && (run.options.force || !state.is_recovered(vm))
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
@@ -157,7 +158,7 @@ impl Failover {
     /// `vm unbar` while this node was away, the VM may have written its images since.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
-        let is_barred = state.level < Level(6) || state.site.half_restored.contains(&vm);
+        let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
         is_barred && folder_of(&self.node, vm).join(RECORD).exists()
     }
 

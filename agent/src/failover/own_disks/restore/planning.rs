@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
@@ -119,7 +120,8 @@ impl Failover {
         present: PointContent,
         wanted: &'a [(DiskSpec, Root)],
     ) -> Result<Matching<'a>, Refusal> {
-        let knows_disks = self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= Level(6));
+        let knows_disks =
+            self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
         let same = match knows_disks {
             true => {
                 match rewind::ask(&self.node, primary, RewindRequest::SameDisks(Form, content_root_of(wanted))).await? {

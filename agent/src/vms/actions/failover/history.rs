@@ -1,6 +1,7 @@
 //! A test or a failover from an older point of a VM that is at this site already.
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::PointState;
 use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
@@ -9,7 +10,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::{Prepared, blank, choose, judge, no_point, sound};
-use crate::decide::vms::verb::{self, Choice, HISTORY_SINCE};
+use crate::decide::vms::verb::{self, Choice};
 use crate::node::levels::known_everywhere;
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
@@ -36,7 +37,7 @@ pub(super) async fn prepare(
         Some(replica) => (replica.clone(), release::holder_of(context, state, replica).await?.points),
         None => former_with(context, vm, request.point).await?,
     };
-    known_everywhere(&context.node, "starting an older point of a VM that is at this site", HISTORY_SINCE)?;
+    known_everywhere(&context.node, "starting an older point of a VM that is at this site", feature::HISTORY)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| no_point(&points, request.point))?;
@@ -82,7 +83,7 @@ pub(super) fn step(
         (&FailoverStep::Promote { id, point, loss, .. }, Some(Replica { holder: node, storage, trust_group, .. })) => {
             Some(HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })))
         }
-        (FailoverStep::Promote { .. }, None) if prepared.is_recovery && state.level >= HISTORY_SINCE => {
+        (FailoverStep::Promote { .. }, None) if prepared.is_recovery && state.level >= feature::HISTORY => {
             Some(HistoryStep::Recover(Box::new(step.clone())))
         }
         _ => None,

@@ -1,6 +1,7 @@
 //! A point that is damaged at the holder is repaired from another copy before anything runs from it. If that fails, a
 //! node with a whole copy becomes the holder: no VM starts from damage while good data exists.
 
+use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
@@ -118,5 +119,5 @@ pub(super) async fn prove(
 /// Whether the VM starts before its point is read to the end. A holder of an older version would not keep the older
 /// points until then.
 pub(super) fn starts_first(state: &State, action: FailoverAction) -> bool {
-    action == FailoverAction::Unplanned && state.level >= Level(4)
+    action == FailoverAction::Unplanned && state.level >= feature::EARLY_START
 }
