@@ -56,6 +56,7 @@ use self::run_files::closed_folder;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::instant::Note;
+use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
 #[doc(hidden)]
 pub use crate::{launching, retired::retired_definition};
@@ -194,7 +195,7 @@ impl Replicas {
             return Ok(());
         }
         // These words are json-c's, and are not translated.
-        if failure.said.contains("nesting too deep") {
+        if Phrase::ChainTooLong.is_in(&failure.said) {
             return Err(Refusal::from(failure).field("vm").remedy(TOO_MANY_FILES));
         }
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.usual().await?.user);

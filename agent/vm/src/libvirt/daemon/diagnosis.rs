@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use landfall_proto::id::VmId;
 use roxmltree::Document;
 
+use super::phrases::Phrase;
 use super::virsh::{ASK, Failure, Trouble, Virsh};
 use crate::libvirt::host::field;
 use crate::xml::child;
@@ -59,7 +60,7 @@ async fn of_running(virsh: &Virsh, id: &str, words: &[&str], said: &str) -> Resu
         let [xml] = ask(virsh, [&["dumpxml", id]]).await?;
         return Ok(match is_agent_connected(&xml) {
             false => Trouble::GuestAgentAbsent,
-            true if said.contains("has been disabled") => Trouble::GuestAgentRefuses,
+            true if Phrase::GuestCommandDisabled.is_in(said) => Trouble::GuestAgentRefuses,
             true => Trouble::NoGuestAgent,
         });
     }

@@ -4,5 +4,6 @@ pub(super) mod diagnosis;
 pub(super) mod guard;
 mod leases;
 pub(super) mod monitor;
+pub(super) mod phrases;
 pub(super) mod shells;
 pub mod virsh;

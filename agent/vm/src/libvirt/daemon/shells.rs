@@ -17,6 +17,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep_until};
 
+use super::phrases::Phrase;
 use super::virsh::{Output, line};
 
 /// The most shells that stay. More calls at the same time are rare, because the cycles of VMs are spread.
@@ -27,8 +28,6 @@ const IDLE_FOR: Duration = Duration::from_secs(60);
 const LINE_MAX: usize = 1000;
 /// A child gets only three files. So one socket is input and output, and the file to be held arrives as the output.
 const START: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
-/// What `virsh` says when it has lost its connection, or has none.
-const CONNECTION_LOST: [&str; 3] = ["error: Disconnected from", "error: Reconnected to", "error: failed to connect"];
 
 /// The idle shells of one daemon, the longest idle first.
 #[derive(Debug, Default)]
@@ -172,7 +171,7 @@ impl Shell {
             _ = self.process.wait() => false,
         };
         let errors = String::from_utf8_lossy(&errors).replace(&last_error, "");
-        let is_usable = is_whole && !CONNECTION_LOST.iter().any(|words| errors.contains(words));
+        let is_usable = is_whole && !Phrase::ConnectionLost.is_in(&errors);
         let (answer, between) = (String::from_utf8_lossy(&answer), printed(self.number, "next"));
         // Before the first mark and behind the last one is the echo of the input.
         let mut answers: Vec<String> = answer.split(&between).skip(1).map(str::to_owned).collect();

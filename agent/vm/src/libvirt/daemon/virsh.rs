@@ -16,6 +16,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::diagnosis;
+use super::phrases::Phrase;
 use super::shells::Shells;
 
 /// What `virsh domstate --reason` says of a VM that has gone on at another host.
@@ -95,12 +96,10 @@ pub enum Trouble {
 impl Trouble {
     /// What is known without asking again. That it has no connection, `virsh` says itself.
     fn of(said: &str) -> Self {
-        let said = said.to_lowercase();
-        let says = |words: &[&str]| words.iter().any(|word| said.contains(word));
-        match says(&["failed to connect to the hypervisor"]) {
-            true if says(&["permission denied", "authentication", "polkit"]) => Self::Denied,
+        match Phrase::NoConnection.is_in(said) {
+            true if Phrase::PermissionDenied.is_in(said) || Phrase::NotAuthenticated.is_in(said) => Self::Denied,
             true => Self::NoDaemon,
-            false if says(&["does not support machine type"]) => Self::MachineType,
+            false if Phrase::UnknownMachineType.is_in(said) => Self::MachineType,
             false => Self::Other,
         }
     }
@@ -149,7 +148,7 @@ impl From<Failure> for Refusal {
                 (Class::Unreachable, "libvirt_silent", "see what libvirt does: `journalctl -u libvirtd`")
             }
             // libvirt restores a job that it had half begun when it crashed, and has no way to end it.
-            _ if said.contains("backup job data missing") => (
+            _ if Phrase::JobHalfBegun.is_in(&said) => (
                 Class::Failed,
                 "libvirt",
                 "if this lasts, libvirt has crashed while a job of this VM began: shut the VM down, run `systemctl \

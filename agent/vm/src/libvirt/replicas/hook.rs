@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
+use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN};
 
@@ -163,7 +164,7 @@ impl Hook {
         };
         match started {
             Err(failure) if failure.said.contains(SAID) => Ok(()),
-            Err(failure) if failure.said.contains(HOOK) && failure.said.contains("Permission denied") => {
+            Err(failure) if failure.said.contains(HOOK) && Phrase::PermissionDenied.is_in(&failure.said) => {
                 let file = self.file.clone();
                 blocking(move || remove(&file).and_then(|()| sync_folder(folder_of(&file)))).await?;
                 Err(forbidden())

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::hook::{create_folder, helper_id, write};
 use super::host::Host;
 use crate::aside::blocking;
+use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
 
 /// The name of each trial: one runs at a time.
@@ -124,7 +125,7 @@ impl Trials {
             Err(refusal) => return Verdict::Untried(refusal.message),
         };
         // What is free at this moment says nothing of the night.
-        let is_of_now = failure.said.contains("Cannot allocate memory");
+        let is_of_now = Phrase::OutOfMemory.is_in(&failure.said);
         if is_of_now || !matches!(failure.trouble, Trouble::Other | Trouble::MachineType) {
             return Verdict::Untried(failure.said);
         }

@@ -1,0 +1,37 @@
+//! The words of libvirt and QEMU on which something depends. They are only hints: a daemon may not speak English.
+
+/// What an error says.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::libvirt) enum Phrase {
+    NoConnection,
+    ConnectionLost,
+    NotAuthenticated,
+    PermissionDenied,
+    UnknownMachineType,
+    JobHalfBegun,
+    GuestCommandDisabled,
+    OutOfMemory,
+    ChainTooLong,
+}
+
+impl Phrase {
+    /// In lower case.
+    fn wordings(self) -> &'static [&'static str] {
+        match self {
+            Self::NoConnection => &["failed to connect to the hypervisor"],
+            Self::ConnectionLost => &["error: disconnected from", "error: reconnected to", "error: failed to connect"],
+            Self::NotAuthenticated => &["authentication", "polkit"],
+            Self::PermissionDenied => &["permission denied"],
+            Self::UnknownMachineType => &["does not support machine type"],
+            Self::JobHalfBegun => &["backup job data missing"],
+            Self::GuestCommandDisabled => &["has been disabled"],
+            Self::OutOfMemory => &["cannot allocate memory"],
+            Self::ChainTooLong => &["nesting too deep"],
+        }
+    }
+
+    pub(in crate::libvirt) fn is_in(self, said: &str) -> bool {
+        let said = said.to_lowercase();
+        self.wordings().iter().any(|words| said.contains(words))
+    }
+}
